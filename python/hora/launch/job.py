@@ -205,6 +205,7 @@ class Job:
         fatal = self._controller.recover(failed)
         if self._controller.is_recovering:
             self._print_hints()
+            self._report_abandoned(failed)
             self._terminate_unneeded_ranks()
         return fatal
 
@@ -214,15 +215,25 @@ class Job:
         if not ranks or not self._controller.is_recovering or self._exit_code is not None:
             return
         for rank in ranks:
-            self._terminal.note(f"{describe_failure(rank)} while the other ranks train")
+            self._terminal.note(
+                f"{describe_failure(rank)} while the other ranks train, so it counts as preempted. "
+                "To end the training, return from the function of hvd.elastic.run on all ranks"
+            )
         self._controller.restart_failed(ranks)
+        self._report_abandoned(ranks)
         if not self._controller.has_enough_ranks:
             self._terminal.note(
                 "too few ranks are left for --min-np after the exit of "
-                f"{format_ranks(rank.slot for rank in ranks)}. To end the training, return from "
-                "the function of hvd.elastic.run on all ranks"
+                f"{format_ranks(rank.slot for rank in ranks)}"
             )
             self._shut_down(1, *self._terminate_after(0))
+
+    def _report_abandoned(self, ranks: Sequence[Rank]) -> None:
+        for rank in filter(self._controller.is_abandoned, ranks):
+            message = f"rank {rank.slot} is no longer replaced, because it keeps exiting early"
+            if self._spec.elastic and self._spec.elastic.script:
+                message += ". Below --min-np, the job waits for hosts until --elastic-timeout"
+            self._terminal.note(message)
 
     def _terminate_unneeded_ranks(self) -> None:
         """Terminates the processes that wait to join after all members have finished."""

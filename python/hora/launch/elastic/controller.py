@@ -155,6 +155,10 @@ class ElasticController:
             if not self.generations.is_unneeded(rank.slot):
                 self._transport.restart(rank.slot)
 
+    def is_abandoned(self, rank: Rank) -> bool:
+        """Returns whether the job continues, but no longer replaces the process of this slot."""
+        return self._policy is not None and self._policy.is_abandoned(rank.slot)
+
     def take_preempted(self) -> list[Rank]:
         """Removes and returns the preempted ranks whose peers have continued to train.
 

@@ -37,7 +37,11 @@ class RestartPolicy:
         if rank.exit_report.made_progress or lifetime_s > _EARLY_EXIT_S:
             self._early_exits[rank.slot] = 0
         self._early_exits[rank.slot] += 1
-        return self._early_exits[rank.slot] < _MAX_EARLY_EXITS
+        return not self.is_abandoned(rank.slot)
+
+    def is_abandoned(self, slot: int) -> bool:
+        """Returns whether the slot stays empty, because too many of its processes exited early."""
+        return self._early_exits[slot] >= _MAX_EARLY_EXITS
 
     def record_reset(self) -> bool:
         """Records a new generation. Returns False if it exceeds the reset limit."""

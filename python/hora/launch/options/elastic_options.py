@@ -45,7 +45,8 @@ ELASTIC = (
            "keep the ranks running for --elastic-timeout if horarun is killed; running the same "
            "command in the same directory reattaches to them and their output"),
     Setting(("--elastic-timeout",), ELASTIC_TIMEOUT,
-            "time to wait for the minimum number of ranks, or for the hosts of a restart", "SEC"),
+            "time to wait for the minimum number of ranks (at least --start-timeout), or for the "
+            "hosts of a restart", "SEC"),
     Setting(("--spares",), "HORA_SPARES",
             "idle processes per host that have already imported torch and replace a failed rank "
             "(default: one per rank with --max-restarts, 1 if --min-np equals the number of ranks, "

@@ -247,7 +247,7 @@ NODES = (
            "is a GPU, otherwise cpu)", "N", dest="per_node", type=argparse_type(_parse_per_node)),
     Option(("--node-rank",), "index of this node, starting at 0",
            "N", type=argparse_type(int_in_range(0, _MAX_NODES))),  # as text, 0 counts as given
-    Option(("--master-addr",), "name or address of node 0", "ADDRESS"),
+    Option(("--master-addr",), "name or address of node 0; ignored on one host", "ADDRESS"),
     Option(("--master-port",),
            "rendezvous port on node 0; the ranks get PORT + 1 as MASTER_PORT (default: the first "
            f"port of --port-range, or {_MASTER_PORT}); on one host, the ranks get PORT itself",

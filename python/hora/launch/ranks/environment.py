@@ -78,6 +78,7 @@ class HostEnvironment:
     master_address: str = "127.0.0.1"
     master_port: int = 0
     horovod: bool = False
+    expected_ranks: int = 0  # including those that host discovery is about to add
 
 
 def size_variables(layout: HostLayout, host: int, size: int) -> dict[str, str]:
@@ -150,7 +151,8 @@ def job_environment(
     # Lines must arrive when they are printed, even from a rank that is about to be killed.
     env.setdefault("PYTHONUNBUFFERED", "1")
     env.update(settings)
-    env.setdefault("OMP_NUM_THREADS", str(default_threads(env, host.layout.sizes[host.index])))
+    local_size = max(host.layout.sizes[host.index], host.expected_ranks)
+    env.setdefault("OMP_NUM_THREADS", str(default_threads(env, local_size)))
     return env | nccl_variables(env) | _host_variables(host, host.layout.size)
 
 

@@ -110,6 +110,7 @@ class Agent:
         self._store: native.StoreServer | None = None  # only if the launcher has moved it here
         self._oom_kills_at_start = count_oom_kills()
         self._has_started = self._has_terminated = self._is_in_slurm_job = False
+        self._refusal: str | None = None  # why this host can start no further slots
         self._is_launcher_lost = self._is_abandoned = False
         self._is_shutting_down = False  # no more ranks will be started
         self._is_stopping = False  # the launcher waits for "stopped"
@@ -218,9 +219,7 @@ class Agent:
             case "restart":
                 self._restart(message["slot"])
             case "add_slots":
-                layout = HostLayout(tuple(message["sizes"]))
-                if error := self._ranks.add_slots(layout, message["slots"]):
-                    self._send("start_failed", reason=error)
+                self._add_slots(HostLayout(tuple(message["sizes"])), message["slots"])
             case "stop":
                 self._is_stopping = True
                 self._ranks.stop_attempt(self._grace_s)
@@ -265,7 +264,15 @@ class Agent:
         layout = HostLayout(tuple(message["sizes"]))
         address, port = split_endpoint(first_routable(message["master"], self._checks.store_host))
         horovod = bool(message["horovod"])
-        host = HostEnvironment(layout, self._host_index, message["name"], address, port, horovod)
+        host = HostEnvironment(
+            layout,
+            self._host_index,
+            message["name"],
+            address,
+            port,
+            horovod,
+            expected_ranks=int(message["expected_ranks"]),
+        )
         env = job_environment({**os.environ, **config["env"]}, config["settings"], host)
         if message["servers_key"]:
             env[SECRET_FILE] = write_secret_to_memfd(message["servers_key"])
@@ -288,6 +295,15 @@ class Agent:
             self._is_shutting_down = True
             self._send("start_failed", reason=error)
         self._reap()
+
+    def _add_slots(self, layout: HostLayout, slots: list[int]) -> None:
+        # Local ranks are consecutive, so the slots after a refused one are refused too.
+        if self._refusal is None:
+            self._refusal = self._ranks.add_slots(layout, slots)
+        if self._refusal is not None:
+            started = {rank.slot for rank in self._ranks.ranks}
+            refused = [slot for slot in slots if slot not in started]
+            self._send("slots_refused", slots=refused, reason=self._refusal)
 
     def _restart(self, slot: int) -> None:
         try:

@@ -38,6 +38,7 @@ class AgentHost:
         self.index = index
         self.slots = list(slots)  # in the order of LOCAL_RANK; discovery may append more
         self.size = len(self.slots)  # the job uses this many slots, and has released the others
+        self.max_size: int | None = None  # set once the agent has refused a slot
         self.is_late = is_late  # it was discovered after the job started
         self.is_cancelled = False  # a scheduler is terminating its agent
         self.stage = Stage.CONNECTING

@@ -7,6 +7,7 @@ From the agent:
     probed: number, unreachable (names of targets)
     started: slot, pid
     start_failed: reason
+    slots_refused: slots (of add_slots, in which no rank has started), reason
     output: slot, fd, data (base64); output_closed: slot, fd
     exited: ranks (slot, exit code, OOM kills and eviction reason of each), has_checkpoint
     result: slot, one chunk of the result of ``hora.run``

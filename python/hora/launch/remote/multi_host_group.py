@@ -161,7 +161,12 @@ class MultiHostGroup:
         agent.set_timeout(None)
         for chunk in file_chunks(self._spec.function_dir / CALL) if self._spec.function_dir else ():
             agent.send("call", **chunk)
-        agent.send("start", attempt=self._attempt, **self._preflight.start_fields(agent))
+        expected_ranks = agent.size
+        if self._spec.elastic and self._spec.elastic.script:
+            listed = self._ranks_per_host or agent.host.slots
+            expected_ranks += self._limit_growth(listed - agent.size)
+        fields = self._preflight.start_fields(agent)
+        agent.send("start", attempt=self._attempt, expected_ranks=expected_ranks, **fields)
 
     def _start_late_hosts(self) -> None:
         for agent in self._agents:
@@ -255,6 +260,8 @@ class MultiHostGroup:
         listed = {host.name: self._ranks_per_host or host.slots for host in hosts}
         running = {agent.name: agent for agent in self._agents if agent.is_running}
         for name, agent in running.items():
+            if name in listed and agent.max_size is not None:
+                listed[name] = min(listed[name], agent.max_size)
             if agent.is_used and listed.get(name, 0) < agent.size:
                 self._shrink(agent, listed.get(name, 0))
         self._backoff.record_discovered(listed.keys())
@@ -280,10 +287,14 @@ class MultiHostGroup:
         slots = agent.slots[size : agent.size]
         agent.size = size
         self._generations.release(slots)
+        remaining = sum(each.size for each in self._agents if each.is_used)
+        outcome = "will be released"
+        if self._spec.elastic and remaining < self._spec.elastic.min_size:
+            outcome += " once the job has enough other ranks for --min-np"
         if size:
-            self._terminal.note(f"{agent.name} has fewer slots; releasing {format_ranks(slots)}")
+            self._terminal.note(f"{agent.name} has fewer slots, so {format_ranks(slots)} {outcome}")
             return
-        self._terminal.note(f"{agent.name} is no longer listed and will be released")
+        self._terminal.note(f"{agent.name} is no longer listed and {outcome}")
         if agent.link and agent.stage < Stage.RUNNING:
             agent.link.kill()
 
@@ -300,6 +311,16 @@ class MultiHostGroup:
             for slot in slots:
                 agent.add_rank(slot, 0, is_member=False)
             agent.send("add_slots", slots=slots, sizes=[len(each.slots) for each in self._agents])
+
+    def _on_slots_refused(self, agent: AgentHost, slots: Sequence[int], reason: str) -> None:
+        """Continues without slots that a running host cannot start, and gives it no others."""
+        for slot in slots:
+            rank = agent.ranks[slot]
+            rank.is_released, rank.exit_code = True, 0
+        if agent.max_size is None:
+            agent.max_size = agent.slots.index(slots[0])
+            agent.size = min(agent.size, agent.max_size)
+            self._terminal.note(f"{agent.name}: {reason}. The job continues without its new slots")
 
     def _new_slots(self, count: int, host: int) -> list[int]:
         """Numbers further slots, which the caller must give to the agent with index ``host``."""
@@ -356,6 +377,8 @@ class MultiHostGroup:
         elif kind == "start_failed":
             agent.start_failed = True
             self._listener.on_start_failed([f"{agent.name}: {message['reason']}"])
+        elif kind == "slots_refused":
+            self._on_slots_refused(agent, message["slots"], str(message["reason"]))
         elif kind == "exited":
             agent.has_checkpoint = bool(message["has_checkpoint"])
             self._on_ranks_exited(agent, message["ranks"])

@@ -99,6 +99,7 @@ def test_rank_that_always_exits_with_status_0_fails_the_job():
     code, out, err = horarun("-np=2", "--min-np=2", sys.executable, "-c", _ENDING, "exit", "1")
     assert (code, out) == (1, "starts\n" * 4), err
     assert "too few ranks are left for --min-np after the exit of rank 1" in err
+    assert err.count("rank 1 is no longer replaced") == 1
 
 
 def test_replacement_of_only_rank_reads_its_checkpoint_memory():
@@ -392,6 +393,10 @@ train(BaseObjectState(changes=sys.argv[2:]))
             "h1:1", ["--nproc-per-node=2"], ["h1:1 h2:1 -> h1/0 h1/1 h2/0 h2/1"], 4,
             id="fixed number per host",
         ),
+        pytest.param(
+            "h1:1", [], ["h1:4 h2:1 -> h1/0 h2/0", "h2:2 -> h2/0 h2/1"], 3,
+            id="more slots than GPUs",
+        ),
     ],
 )  # fmt: skip
 def test_ranks_follow_the_slots_of_each_host(two, tmp_path, hosts, options, changes, starts):
@@ -399,6 +404,15 @@ def test_ranks_follow_the_slots_of_each_host(two, tmp_path, hosts, options, chan
     argv = sys.executable, "-c", _FOLLOW_SLOTS, str(tmp_path), *changes
     code, out, err = run_with_discovery(two, tmp_path, hosts, *options, *gpus, *argv)
     assert (code, out.count("starts")) == (0, starts), out + err
+
+
+def test_default_threads_allow_for_the_listed_slots_beyond_np(monkeypatch):
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    discovery = f"--host-discovery-script=echo localhost:{os.cpu_count()}"
+    launcher = [sys.executable, "-m", "hora.launch", "--no-prefix", "-np=1", discovery]
+    command = [*launcher, "printenv", "OMP_NUM_THREADS"]
+    out = subprocess.check_output(command, text=True, timeout=DEADLINE_S)
+    assert set(out.split()) == {"1"}
 
 
 # The rank on h2 unlists its host, and continues once the launcher has read that list.
