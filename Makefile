@@ -84,10 +84,10 @@ $(INSTALL): $(SETUP) $(SOURCES)
 	@tools/install.sh $(BIN)/python HORA_PLUGINS=ON HORA_CUDA=$(HORA_CUDA) HORA_WERROR=ON HORA_BUILD_TESTS=ON
 	@touch $@
 
-test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2 ranks (TBD minutes on 2 cores)
+test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2 ranks (6 minutes on 2 cores)
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh quick
 
-test: $(SETUP) ## Run the checks, the linters and the tests of every component (TBD minutes on 2 cores)
+test: $(SETUP) ## Run the checks, the linters and the tests of every component (16 minutes on 2 cores)
 	$(MAKE) -j 2 check lint test-cpp
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh basic
 	@sed 's/^/make test: not tested: /' build/release/left_out.txt
