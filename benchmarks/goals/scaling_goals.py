@@ -45,6 +45,8 @@ FORKED = {
 }
 WARMUP_STEPS = 2  # DDP rebuilds its buckets after the first step
 DISTANT_WARMUP_STEPS = 5  # TCP's windows grow during the first steps
+PAUSE_S = 0.02  # before a step, so that all ranks start it together
+DISTANT_PAUSE_S = 0.003  # TCP shrinks the windows of idle connections
 QUICK_STEP_S = 0.05
 MAX_SLOWDOWN = 1.03
 HOROVOD_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -105,9 +107,9 @@ def training_jobs(
         yield started
 
 
-def time_step(job: Ranks) -> Step:
+def time_step(job: Ranks, pause_s: float) -> Step:
     """Times one step, from the start of the first rank until all ranks have finished."""
-    samples = job.call(scaling_steps.run_at, time.monotonic() + 0.02)
+    samples = job.call(scaling_steps.run_at, time.monotonic() + pause_s)
     return Step(
         max(each.end for each in samples) - min(each.start for each in samples),
         statistics.mean(each.cpu_s for each in samples),
@@ -128,9 +130,10 @@ def time_steps(
     if bench.is_quick:
         warmup, rounds = 0, 1
     turns, steps_per_turn = (1, warmup + rounds) if is_distant else (warmup + rounds, 1)
+    pause_s = DISTANT_PAUSE_S if is_distant else PAUSE_S
     for turn in range(turns):
         for name in list(started)[:: -1 if turn % 2 else 1]:
-            steps[name] += [time_step(started[name]) for _ in range(steps_per_turn)]
+            steps[name] += [time_step(started[name], pause_s) for _ in range(steps_per_turn)]
     for name, job in started.items():
         if NO_COMMUNICATION not in name and len(set(job.call(scaling_steps.checksum))) > 1:
             raise JobError(f"the ranks of {name} have different parameters")
