@@ -176,10 +176,10 @@ TEST_F(Lanes, OperationsOfOneAgreementRunByPriority) {
   Gate held("first");
   Make({&held});
   std::vector<std::vector<float>> values(5, std::vector<float>(kSmall, 1.0f));
-  std::vector<std::shared_ptr<Handle>> handles;
-  handles.push_back(Allreduce(0, "first", values[0], 1, true));
-  std::jthread waiter([&] { EXPECT_TRUE(Wait(0, *handles[0]).ok()); });
+  const auto first = Allreduce(0, "first", values[0], 1, true);
+  std::jthread waiter([&] { EXPECT_TRUE(Wait(0, *first).ok()); });
   held.AwaitReached();  // the next submissions form one agreement
+  std::vector<std::shared_ptr<Handle>> handles;
   int number = 1;
   for (const int priority : {1, 3, 2}) {
     const std::string name = fmt::format("priority {}", priority);
