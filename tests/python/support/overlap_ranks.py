@@ -90,6 +90,32 @@ def restore_in_accumulation():
     return parameters[0].detach().mean().item()
 
 
+def join_after_backward(kind, is_weighted, others, overlap):
+    """Returns a parameter's value after a join and one more step. Rank 2 joins without a step."""
+    parameters, optimizer = _make(kind, overlap=overlap)
+    if is_weighted:
+        optimizer.set_weight(8.0)
+    _loss(parameters).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if others == "compare first":
+        optimizer.synchronize()
+    if hvd.rank() == 2:
+        _loss(parameters).backward()
+    else:
+        if others == "compare first":
+            optimizer.synchronize()
+        for _ in range(2):
+            if others != "one is idle" or hvd.rank() == 0:
+                _loss(parameters).backward()
+            hvd.allreduce(torch.ones(1), name="loss")
+            optimizer.step()
+            optimizer.zero_grad()
+    hvd.join()
+    optimizer.step()  # rank 2 still has its local gradient
+    return parameters[0].detach().mean().item()
+
+
 def clip_unseen(kind, how, first_step=0):
     """Returns the values of a parameter whose local gradients are clipped to 1."""
     parameters, optimizer = _make(kind)

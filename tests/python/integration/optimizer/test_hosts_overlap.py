@@ -44,6 +44,15 @@ def test_incomplete_accumulation_can_be_restored(ranks):
     assert ranks.call(on_rank.restore_in_accumulation) == pytest.approx([-4] * 3)
 
 
+@pytest.mark.parametrize("others", ["train", "one is idle", "compare first"])
+@pytest.mark.parametrize("is_weighted", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "groups", "fp16", "Int8"])
+def test_gradients_of_a_rank_that_joins_without_a_step_stay_local(ranks, kind, is_weighted, others):
+    expected = ranks.call(on_rank.join_after_backward, kind, is_weighted, others, False)
+    assert expected[0] == pytest.approx(-4 if others == "one is idle" else -6, rel=0.01)
+    assert ranks.call(on_rank.join_after_backward, kind, is_weighted, others, None) == expected
+
+
 @pytest.mark.cpu_bound
 @pytest.mark.timeout(60 + 3 * COUNT)
 def test_random_loops_behave_as_without_overlap(ranks):

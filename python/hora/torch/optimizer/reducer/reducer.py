@@ -15,6 +15,7 @@ from hora.torch.operations import race_check
 from hora.torch.optimizer.reducer.access_watch import AccessWatch
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.join_handler import JoinHandler
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.phase import (
@@ -106,6 +107,7 @@ class GradientReducer:
             self._tracked, encoding, self.feedback, keeps_layouts=listener is None
         )
         self._voter = Voter(self._tracked, self._reductions, self._overlap, encoding.op_options)
+        self._joins = JoinHandler(encoding.op_options.process_set, self._voter, self._reductions)
         self._vote = _BEFORE_FIRST_VOTE  # the last combined vote
         self.arrived = True
         self._warnings = UsageWarnings(self._tracked, encoding.is_average)
@@ -492,14 +494,18 @@ class GradientReducer:
         else:
             self._vote_on_reduced_gradients(place, reads_all=False)
         decision = decide(self._vote, is_average)
+        is_stale = self._vote.is_stale  # a rank in join() takes part only in the first vote
         if decision is Decision.COMPARE_ALL:
             self._vote_on_reduced_gradients(place, reads_all=True)
             decision = decide(self._vote, is_average)
         if decision in (Decision.SKIP, Decision.RAISE_DIVERGED):
+            if is_stale:
+                self._vote_on_parameters()
+                self._reductions.reset()
             return decision
         if not is_due:
             self._tracked.separate_gradients()
-        if self._vote.is_stale or self._vote.is_irregular:
+        if is_stale or self._vote.is_irregular:
             self._vote_on_parameters()
         if decision is Decision.REDUCE and self._vote.is_due:
             self._overlap.count_success()

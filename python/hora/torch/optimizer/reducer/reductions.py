@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 from hora._core import Overlap
 from hora.errors import ErrorReason, HoraError, MismatchError
-from hora.torch.operations.barriers import after_join_hooks
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
@@ -56,8 +54,6 @@ class Reductions:
         weight: This rank's weight in averages; None while all ranks count equally.
     """
 
-    _instances: ClassVar[weakref.WeakSet[Reductions]] = weakref.WeakSet()
-
     def __init__(
         self,
         parameters: TrackedParameters,
@@ -76,7 +72,6 @@ class Reductions:
         self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
         self._agreed = _REGULAR  # what the ranks have found out about single parameters
         self._abandoned: set[int] = set()  # the copies of a discarded step
-        self._instances.add(self)
 
     # --- start -----------------------------------------------------------------------------------
 
@@ -163,6 +158,10 @@ class Reductions:
         """Returns the gradients that are in flight as sparse rows."""
         return frozenset(index for index, encoded in self._encoded.items() if encoded.is_gathered)
 
+    def copies(self) -> frozenset[int]:
+        """Returns the gradients whose copies are in flight among the present ranks."""
+        return frozenset(self._sender.copies()).difference(self._sender.lost_copies())
+
     def find_stale(self) -> list[int]:
         """Returns the copies in flight that differ from what this rank would send now."""
         self._discard_lost_copies()
@@ -234,13 +233,10 @@ class Reductions:
         """Discards the copies in flight. They must complete without further submissions."""
         self.discard([self._parameters.states[index] for index in self._sender.copies()])
 
-    @classmethod
-    def after_join(cls, process_set: int) -> None:
+    def discard_after_join(self) -> None:
         """Discards the copies and the weights that the join has completed without some ranks."""
-        for each in cls._instances:
-            if each._encoding.op_options.process_set == process_set:
-                each.discard_copies()
-                each._factor.end_step()
+        self.discard_copies()
+        self._factor.end_step()
 
     def deliver(self, indices: Sequence[int] | None = None) -> None:
         """Gives these gradients, or all, their results. Blocks, and then raises the first error."""
@@ -339,9 +335,6 @@ class Reductions:
             if isinstance(error, MismatchError):
                 raise add_mismatch_hint(error, [each.encoding for each in state.group_members])
             raise error
-
-
-after_join_hooks.append(Reductions.after_join)
 
 
 def _operations(

@@ -78,24 +78,39 @@ class Voter:
 
     def exchange(self, own: Vote, meanwhile: Callable[[], object] | None = None) -> Vote:
         """Returns the combined vote. Collective. ``meanwhile`` may submit further operations."""
-        operation = _core.Vote(self._parameters.key("step()"), encode(own), self._options)
+        operation = self._start(own)
         if meanwhile is not None:
             meanwhile()
         return decode(operation.wait())
 
     def exchange_parameters(self) -> ParameterVote:
         """Returns the combined vote on each parameter. Collective."""
-        parameters = self._parameters
-        states = sorted(parameters.states, key=lambda state: state.name)
-        order = [state.index for state in states]
+        states, order = self._parameters.states, self._order()
         own = ParameterVote(
             with_gradient=frozenset(s.index for s in states if s.parameter.grad is not None),
-            sent=frozenset(filter(parameters.sender.is_sent, order)),
+            sent=frozenset(filter(self._parameters.sender.is_sent, order)),
             gathered=self._reductions.gathered(),
             stale=frozenset(self._stale),
         )
-        operation = _core.Vote(parameters.key("gradients()"), own.encode(order), self._options)
-        return ParameterVote.decode(operation.wait(), order)
+        return ParameterVote.decode(self._start_on_parameters(own, order).wait(), order)
+
+    def start_withdrawal(self) -> list[_core.Vote]:
+        """Starts the two votes that make the other ranks discard this rank's copies, if any."""
+        if not (copies := self._reductions.copies()):
+            return []
+        own = ParameterVote(sent=copies, gathered=self._reductions.gathered(), stale=copies)
+        vote = Vote(may_send_copies=True, is_stale=True)
+        return [self._start(vote), self._start_on_parameters(own, self._order())]
+
+    def _start(self, own: Vote) -> _core.Vote:
+        return _core.Vote(self._parameters.key("step()"), encode(own), self._options)
+
+    def _start_on_parameters(self, own: ParameterVote, order: list[int]) -> _core.Vote:
+        return _core.Vote(self._parameters.key("gradients()"), own.encode(order), self._options)
+
+    def _order(self) -> list[int]:
+        """Returns the indices of the parameters in an order that is the same on all ranks."""
+        return [state.index for state in sorted(self._parameters.states, key=lambda s: s.name)]
 
     def _is_irregular(self) -> bool:
         parameters = self._parameters
