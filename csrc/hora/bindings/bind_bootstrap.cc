@@ -27,7 +27,6 @@
 #include "hora/membership/bootstrap/rendezvous/rendezvous.h"
 #include "hora/membership/bootstrap/rendezvous/tcp_store.h"
 #include "hora/membership/bootstrap/secrets.h"
-#include "hora/membership/rack_list.h"
 #include "hora/membership/racks.h"
 
 namespace hora::bindings {

@@ -7,7 +7,6 @@
 #include <string_view>
 
 #include "hora/base/format.h"
-#include "hora/membership/rack_list.h"
 
 namespace hora {
 namespace {

@@ -24,6 +24,9 @@ struct Racks {
 
 bool AsksForMeasurement(const std::string& list);  // `list` is the value of HORA_RACKS
 
+// Returns true if an entry of `list`, other than `*`, names `host`.
+bool IsInRackList(const std::string& host, const std::string& list);
+
 // Returns the label of this host from HORA_RACKS, HORA_RACK or Slurm's topology, or "". `lookup`
 // is as EnvironmentVariable. Errors are kInvalidArgument.
 Result<std::string> RackLabelOf(
