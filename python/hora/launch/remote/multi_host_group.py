@@ -163,8 +163,7 @@ class MultiHostGroup:
             agent.send("call", **chunk)
         expected_ranks = agent.size
         if self._spec.elastic and self._spec.elastic.script:
-            listed = self._ranks_per_host or agent.host.slots
-            expected_ranks += self._limit_growth(listed - agent.size)
+            expected_ranks += self._limit_growth(self._capacity(agent.host) - agent.size)
         fields = self._preflight.start_fields(agent)
         agent.send("start", attempt=self._attempt, expected_ranks=expected_ranks, **fields)
 
@@ -253,11 +252,19 @@ class MultiHostGroup:
         is_training = bool(self._generations.members) or self.is_waiting_for_hosts
         return self._has_started and is_training
 
+    @property
+    def _used_slots(self) -> int:
+        return sum(agent.size for agent in self._agents if agent.is_used)
+
+    def _capacity(self, host: Host) -> int:
+        """Returns how many ranks a listed host may run."""
+        return self._ranks_per_host or host.slots
+
     def _update_hosts(self, hosts: Sequence[Host]) -> None:
         """Releases and adds ranks, so that each host has as many as it has slots."""
         if not self._accepts_hosts:
             return
-        listed = {host.name: self._ranks_per_host or host.slots for host in hosts}
+        listed = {host.name: self._capacity(host) for host in hosts}
         running = {agent.name: agent for agent in self._agents if agent.is_running}
         for name, agent in running.items():
             if name in listed and agent.max_size is not None:
@@ -280,16 +287,15 @@ class MultiHostGroup:
         max_size = self._spec.elastic.max_size if self._spec.elastic else None
         if max_size is None or count <= 0:
             return count
-        return min(count, max_size - sum(agent.size for agent in self._agents if agent.is_used))
+        return min(count, max_size - self._used_slots)
 
     def _shrink(self, agent: AgentHost, size: int) -> None:
         """Releases the last slots of a host, so that the others keep their GPUs."""
         slots = agent.slots[size : agent.size]
         agent.size = size
         self._generations.release(slots)
-        remaining = sum(each.size for each in self._agents if each.is_used)
         outcome = "will be released"
-        if self._spec.elastic and remaining < self._spec.elastic.min_size:
+        if self._spec.elastic and self._used_slots < self._spec.elastic.min_size:
             outcome += " once the job has enough other ranks for --min-np"
         if size:
             self._terminal.note(f"{agent.name} has fewer slots, so {format_ranks(slots)} {outcome}")
