@@ -100,6 +100,8 @@ def parse_arguments() -> argparse.Namespace:
     defaults = parser.get_default("data_dir"), parser.get_default("data_url")
     if args.dataset != "mnist" and (args.data_dir, args.data_url) != defaults:
         parser.error("--data-dir and --data-url need --dataset mnist")
+    if min(args.lr, args.momentum) < 0:
+        parser.error("--lr and --momentum must not be negative")
     return args
 
 
