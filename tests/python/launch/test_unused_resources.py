@@ -30,6 +30,20 @@ def test_horarun_warns_about_idle_hosts(scheduler, tmp_path, monkeypatch):
     assert parse(["--hostfile", "nodes", "true"]).warnings == []
 
 
+def test_master_addr_of_another_host_needs_nnodes(monkeypatch):
+    monkeypatch.setattr("hora.launch.options.host_warnings.is_this_host", lambda name: name == "n1")
+    (warning,) = parse(["--master_addr=n2", "-np", "4", "true"]).warnings
+    assert "--master-addr n2 has no effect" in warning
+    assert "--nnodes" in warning
+    assert parse(["--master_addr=n1", "-np", "4", "true"]).warnings == []
+    assert parse(["--master_addr=n2", "--nnodes=1", "-np", "4", "true"]).warnings == []
+
+
+def test_malformed_master_addr_is_not_this_host():
+    (warning,) = parse(["--master_addr=n1..example", "-np", "4", "true"]).warnings
+    assert "--master-addr n1..example has no effect" in warning
+
+
 def test_horarun_in_each_task_of_srun_needs_nnodes(monkeypatch):
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
     (warning,) = parse(["-np", "4", "true"]).warnings

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from hora._internal.message_text import escape
 from hora.config.parsers import did_you_mean
 from hora.errors import UsageError
-from hora.launch.options.hosts import Host
+from hora.launch.options.hosts import Host, is_this_host
 from hora.membership import native
 from hora.membership.store import RACKS
 from hora.membership.topology import HostLayout
@@ -28,6 +28,11 @@ def check_hosts(
     if args.nnodes and args.nnodes > 1:
         used = [Host("localhost", 1, is_local=True)]
     warnings = _hostfile_warnings(args, hosts, environ, len(layout.sizes))
+    if args.master_addr and args.nnodes is None and not is_this_host(args.master_addr):
+        warnings.append(
+            f"--master-addr {escape(args.master_addr)} has no effect: all ranks run on this host. "
+            "To form one job with other hosts, also pass --nnodes and --node-rank"
+        )
     if len(layout.sizes) > 1 or args.script:
         unplaced = [host.address for host in used if rack_of(host, environ) is None]
         warnings += _rack_warnings(unplaced, environ[RACKS]) if unplaced and args.dry_run else []

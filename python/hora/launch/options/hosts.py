@@ -238,7 +238,7 @@ def is_this_host(name: str) -> bool:
         return True
     try:
         found = socket.getaddrinfo(bare, None, type=socket.SOCK_STREAM)
-    except OSError:
+    except (OSError, UnicodeError):  # Python rejects an empty or overlong label itself
         return False
     return any(_is_local_address(str(entry[4][0])) for entry in found)
 
