@@ -25,8 +25,8 @@ class CheckpointMemory:
         for rank in ranks:
             self._add(rank)
         # Two files hold frozen parameters, and two more the other tensors that ranks share.
-        count = 4 if len(self._own) > 1 else 2
-        self._shared = [os.memfd_create("hora-copy") for _ in range(count)]
+        # A host with one rank needs all four too, because it may gain slots.
+        self._shared = [os.memfd_create("hora-copy") for _ in range(4)]
 
     def _add(self, rank: int) -> None:
         self._own[rank] = os.memfd_create("hora-snapshot")

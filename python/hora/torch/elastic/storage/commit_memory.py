@@ -17,8 +17,8 @@ from hora.torch.elastic.storage.snapshot import Snapshot
 class CommitMemory(Snapshot):
     """Owns descriptors: one private, two for frozen parameters and two for other equal tensors.
 
-    The ranks of a host share all but the first; a host with one rank lacks the last two. Without
-    descriptors, the memory is private and ends with the process. Not thread-safe.
+    The ranks of a host share all but the first. Without descriptors, the memory is private and ends
+    with the process. Not thread-safe.
 
     Attributes:
         stage: The stage of the script. The commits of other stages are ignored.
