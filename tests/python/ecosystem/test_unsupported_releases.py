@@ -30,7 +30,8 @@ from other_releases import rename
 for name in ["old", *sys.argv[2:]]:
     if os.fork() == 0:
         if name == "old":
-            {package}.__version__ = "1.0.0"
+            # TensorFlow selects its Keras modules by the major version, which must therefore stay.
+            {package}.__version__ = {package}.__version__.partition(".")[0] + ".0.0"
         else:
             rename("{package}", name)
         try:
@@ -116,7 +117,7 @@ def test_import_fails_without_a_private_name_and_reports_an_old_release(tmp_path
     program, names = tmp_path / "program.py", identifiers(package)
     program.write_text(_KERAS_PROGRAM.format(folder=str(Path(__file__).parent), package=package))
     output = run(ALONE, str(program), tmp_path, *names)
-    assert output.count("1.0.0 is older than the tested releases") == 1, output
+    assert output.count(".0.0 is older than the tested releases") == 1, output
     assert "imported with old" in output
     errors = [line for line in output.splitlines() if line.startswith("rejected:")]
     assert len(errors) == len(names), output
