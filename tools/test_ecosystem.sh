@@ -61,7 +61,7 @@ case $suite in
     wait $!
     exit "$code"
     ;;
-  all) run_tests "$tests" ;;
+  all) run_tests -n 2 --dist loadfile "$tests" ;; # the tests of a file share their reference runs
   oldest)
     oldest=$(realpath "$own")/oldest/site-packages # hora recognizes libraries by this folder name
     rm -rf "$oldest"
