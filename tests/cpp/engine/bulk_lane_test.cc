@@ -235,8 +235,8 @@ TEST_F(Lanes, AbortFailsEveryHandleOfBothLanes) {
     held.Open();
     EXPECT_EQ(Wait(1, *slow).message(), "rank 1 was stopped");
   });
-  const auto slow = Allreduce(0, "large", large[0]);
   const auto quick = Allreduce(0, "small", small);
+  const auto slow = Allreduce(0, "large", large[0]);  // the abort may follow at once
   EXPECT_EQ(Wait(0, *slow).message(), "rank 1 was stopped");
   EXPECT_EQ(Wait(0, *quick).message(), "rank 1 was stopped");
 }

@@ -206,7 +206,7 @@ TEST(ProcessSet, JobAbortWakesWaitersInASet) {
     const Status cause(StatusCode::kPeerFailed, "rank 0 ended with ValueError: no data");
     std::vector<float> values(10, 1.0f);
     if (self.rank() == 0) {
-      while (waiting.load() < 1) YieldCore();
+      while (waiting.load() < 2) YieldCore();
       self.engine().Abort(cause);
       EXPECT_EQ(self.Wait(self.Barrier("b")), cause);
     } else if (self.rank() == 1) {
@@ -217,6 +217,7 @@ TEST(ProcessSet, JobAbortWakesWaitersInASet) {
       EXPECT_EQ(pair.Wait(pair.Allreduce("later", values)), cause);
       EXPECT_EQ(self.Wait(self.Barrier("b")), cause);
     } else {
+      waiting.fetch_add(1);
       EXPECT_EQ(self.Wait(self.Barrier("b")), cause);
     }
   });

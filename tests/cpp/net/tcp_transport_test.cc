@@ -399,11 +399,17 @@ TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
   {
     const Transport::PollingScope polls_1(&Rank(1));
     a.Send(1, kTag, Over(sent));
-    for (const TimePoint deadline = In(seconds(60)); got[0] != sent[0] && Now() < deadline;) {
+    // Reading `got` instead would race with a transfer that the transport's thread has begun.
+    const auto has_begun = [&] {
+      return std::ranges::any_of(Rank(1).Received(),
+                                 [](const LinkTotals& link) { return link.bytes > 1024; });
+    };
+    for (const TimePoint deadline = In(seconds(60)); !has_begun() && Now() < deadline;) {
       Rank(1).Progress();
     }
     ASSERT_FALSE(b.IsDone(receive));
     b->Cancel(kTag.operation);
+    EXPECT_FALSE(got == Bytes(got.size()));
     std::ranges::fill(got, std::byte{0});
   }
   EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
