@@ -116,6 +116,16 @@ def join_after_backward(kind, is_weighted, others, overlap):
     return parameters[0].detach().mean().item()
 
 
+def join_in_first_step(joining):
+    """Returns a parameter's value after one step, from which these ranks join after backward()."""
+    parameters, optimizer = _make("plain")
+    _loss(parameters).backward()
+    if hvd.rank() not in joining:
+        optimizer.step()
+    hvd.join()
+    return parameters[0].detach().mean().item()
+
+
 def clip_unseen(kind, how, first_step=0):
     """Returns the values of a parameter whose local gradients are clipped to 1."""
     parameters, optimizer = _make(kind)

@@ -53,6 +53,13 @@ def test_gradients_of_a_rank_that_joins_without_a_step_stay_local(ranks, kind, i
     assert ranks.call(on_rank.join_after_backward, kind, is_weighted, others, None) == expected
 
 
+@pytest.mark.parametrize(
+    ("joining", "expected"), [([0], [0, -2.5, -2.5]), ([1, 2], [-1, 0, 0]), ([0, 1, 2], [0] * 3)]
+)
+def test_ranks_may_join_after_their_first_backward_pass(ranks, joining, expected):
+    assert ranks.call(on_rank.join_in_first_step, joining) == expected
+
+
 @pytest.mark.cpu_bound
 @pytest.mark.timeout(60 + 3 * COUNT)
 def test_random_loops_behave_as_without_overlap(ranks):
