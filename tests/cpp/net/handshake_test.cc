@@ -137,6 +137,23 @@ TEST_P(HandshakeTest, RunBlocksUntilDone) {
   EXPECT_EQ(seen.rank, 1);
 }
 
+// The transport repairs a connection whose socket has ended, but takes close_notify for an exit.
+TEST_P(HandshakeTest, DialerThatGivesUpAfterTheListenerIsDoneOnlyEndsTheSocket) {
+  auto [a, b] = SocketPair();
+  Handshake listener(std::move(b), Listens());
+  {
+    Handshake dialer(std::move(a), Dials());
+    do {
+      ASSERT_EQ(dialer.Advance(), Progress::kWantsRead);
+      ASSERT_TRUE(listener.failure().ok());
+    } while (listener.Advance() != Progress::kDone);
+  }
+  Channel channel = listener.Take();
+  std::array<std::byte, 1> into{};
+  EXPECT_FALSE(channel.Read(into));
+  EXPECT_TRUE(channel.HasEnded());
+}
+
 TEST_P(HandshakeTest, RejectsWrongKey) {
   Handshake::Options other = Dials();
   KeyBytes key;

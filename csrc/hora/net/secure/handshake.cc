@@ -171,6 +171,9 @@ Status Handshake::StartAuthentication() {
 
 Status Handshake::FinishTls() {
   records_ = std::move(tls_);
+  // The peer may already use the connection when this end abandons the handshake. It would take
+  // close_notify for an exit, so only a channel from Take sends that.
+  records_->resets_on_close = true;
   step_ = Step::kProof;
   return is_dialer() ? QueueProof() : Status::Ok();
 }
@@ -227,6 +230,7 @@ Status Handshake::HandleProof() {
 Channel Handshake::Take() {
   Check(step_ == Step::kDone && records_ != nullptr,
         "Handshake::Take must be called once, after kDone");
+  records_->resets_on_close = false;
   return Channel(std::move(socket_), peer_name_, options_.security_mode, std::move(records_));
 }
 
