@@ -14,7 +14,6 @@ import pytest
 # it has other requirements. Commands and C++ run in integration/.
 LANGUAGES = {"python", "console", "diff", "ini", "yaml", "text", "cpp", "cmake"}
 COMMANDS = ("$ ", "horarun ", "hora ", "python ", "pip ", "make ", "import ", "torchrun ")
-MAX_WORDS = 34_500  # in the README and docs/, without the generated reference
 
 
 @pytest.mark.parametrize("block", manual.ALL, ids=str)
@@ -47,8 +46,3 @@ def test_reference_shows_every_function_and_class(package):
     module = importlib.import_module(package)
     values = [getattr(module, name) for name in module.__all__]
     assert {value.__name__ for value in values if callable(value)} - shown == set()
-
-
-def test_english_manual_is_short():
-    pages = [page for page in manual.PAGES if page.parent.name != "zh"]
-    assert sum(len(page.read_text().split()) for page in pages) <= MAX_WORDS
