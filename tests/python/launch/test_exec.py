@@ -11,8 +11,6 @@ import sys
 import pytest
 from launcher_variables import check_variables
 
-pytest.importorskip("hora._core")
-
 EXEC = (sys.executable, "-m", "hora.cli", "exec")
 REPORT = (sys.executable, "-c", "import json, os; print(json.dumps(dict(os.environ)))")
 

@@ -8,9 +8,6 @@ import socket
 import pytest
 from hora.membership.store import split_endpoint, start_store
 
-if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
-    pytest.skip("the core was built without a store", allow_module_level=True)
-
 
 def test_a_forked_child_does_not_keep_the_store_open():
     store = start_store("127.0.0.1", 0, "a job", "07" * 32, {})

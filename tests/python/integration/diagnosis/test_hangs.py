@@ -9,12 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
-pytest.importorskip("hora._core")
-
 import hora
 import numpy
+import pytest
 from bare import BARE
 
 from benchmarks.cluster.network import Network, ip, unavailable_reason

@@ -12,7 +12,6 @@ from fork_server import forked_python
 from hosts import Hosts
 
 pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 
 DEADLINE_S = 300

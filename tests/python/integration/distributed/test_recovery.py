@@ -8,7 +8,6 @@ import pytest
 from fork_server import forked_python
 
 pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 DEADLINE_S = 300
 pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]

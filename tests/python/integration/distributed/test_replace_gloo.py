@@ -12,7 +12,6 @@ import pytest
 from fork_server import forked_python
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 IS_LEGACY = not hasattr(torch.distributed, "BackendBase")
 DEADLINE_S = 300

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 from process_groups import IS_LEGACY, legacy_only, needs_backend_base  # noqa: E402
 

@@ -9,15 +9,12 @@ import sys
 from types import SimpleNamespace
 
 import bare
+import checksum_job
 import hora
 import pytest
 from bare import BARE
 from fork_server import forked_python
 from hora import elastic, runtime
-
-pytest.importorskip("hora._core")
-
-import checksum_job
 
 DEADLINE_S = 300
 

@@ -8,12 +8,9 @@ import shutil
 import subprocess
 import sys
 
+import checksum_job
 import pytest
 from bare import BARE
-
-pytest.importorskip("hora._core")
-
-import checksum_job
 
 DEADLINE_S = 100
 ELASTIC = ("--no-prefix", "--min-np", "1")

@@ -9,7 +9,6 @@ import sys
 import pytest
 from fork_server import forked_python
 
-pytest.importorskip("hora._core")
 pytest.importorskip("torch")
 
 pytestmark = pytest.mark.cpu_bound

@@ -12,8 +12,6 @@ import pytest
 from bare import BARE
 from fork_server import forked_python
 
-pytest.importorskip("hora._core")
-
 DEADLINE_S = 300
 # ``report`` prints the rank's topology and the result of an allreduce. ``slot`` is its first rank.
 _PROLOGUE = f"""{BARE}

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from fork_server import horarun
 
-pytest.importorskip("hora._core")
 pytest.importorskip("torch")
 
 RELEASED = Path(__file__).parents[2] / "release_format_5"

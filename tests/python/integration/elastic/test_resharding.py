@@ -9,7 +9,6 @@ import pytest
 from fork_server import horarun
 from hora.errors import UsageError
 
-pytest.importorskip("hora._core")
 torch = pytest.importorskip("torch")
 
 from hora.torch.elastic.distributed.fsdp import Layout  # noqa: E402

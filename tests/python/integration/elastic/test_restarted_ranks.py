@@ -11,7 +11,6 @@ import pytest
 from fork_server import forked_python
 from hora._internal.ports import reserve_port
 
-pytest.importorskip("hora._core")
 pytest.importorskip("torch")
 
 pytestmark = pytest.mark.cpu_bound

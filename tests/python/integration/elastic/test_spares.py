@@ -12,8 +12,6 @@ import hora
 import pytest
 from bare import BARE
 
-pytest.importorskip("hora._core")
-
 DEADLINE_S = 60
 # A module that creates one file for each process that imports it.
 MARK = """

@@ -12,8 +12,6 @@ import zipfile
 import manual
 import pytest
 
-pytest.importorskip("hora._core")
-
 # Importing horovod.torch would take seconds, and horovod.common needs no framework.
 TRAIN = """
 import os, hora, horovod.common.exceptions

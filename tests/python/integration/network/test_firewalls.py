@@ -7,14 +7,11 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+import checksum_job
 import pytest
+from bare import BARE
 from fork_server import forked_python
 from hosts import SSH_PORT, Hosts, find_tool
-
-pytest.importorskip("hora._core")
-
-import checksum_job
-from bare import BARE
 
 pytestmark = pytest.mark.skipif(not find_tool("nft"), reason="needs nftables")
 

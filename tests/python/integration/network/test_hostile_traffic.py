@@ -21,9 +21,6 @@ from hora.introspection import gloo_built
 from hosts import Hosts
 from waiting import wait_until
 
-if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
-    pytest.skip("this core cannot run over several hosts", allow_module_level=True)
-
 DEADLINE_S = 60.0
 ATTACK_S = 6.0
 RANKS = 4

@@ -5,11 +5,7 @@ from __future__ import annotations
 import re
 import sys
 
-import pytest
 from bare import BARE
-
-if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
-    pytest.skip("this core cannot run over several hosts", allow_module_level=True)
 
 DEADLINE_S = 60.0
 _SUM = (

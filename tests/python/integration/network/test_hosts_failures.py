@@ -18,8 +18,6 @@ from hosts import Hosts
 from waiting import wait_until
 
 pytest.importorskip("torch")
-if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
-    pytest.skip("this core cannot run over several hosts", allow_module_level=True)
 
 import hora
 from bare import BARE, TORCH

@@ -14,11 +14,8 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-import pytest
-
-pytest.importorskip("hora._core")
-
 import hora
+import pytest
 from bare import BARE
 
 TESTS = Path(__file__).parents[3]

@@ -16,7 +16,6 @@ import manual
 import pytest
 from cpp_programs import compile_program
 
-pytest.importorskip("hora._core")
 if not shutil.which("c++"):
     pytest.skip("no C++ compiler", allow_module_level=True)
 

@@ -11,9 +11,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-
-pytest.importorskip("hora._core")
-
 from bare import BARE
 from local_job import DEADLINE_S, start, wait_for
 

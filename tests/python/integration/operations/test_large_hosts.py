@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 from bare import BARE
 
-pytest.importorskip("hora._core")
-
 DEADLINE_S = 120
 PAIR = sorted(os.sched_getaffinity(0))[:2]
 pytestmark = pytest.mark.skipif(len(PAIR) < 2, reason="needs two CPUs")

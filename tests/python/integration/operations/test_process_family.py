@@ -11,9 +11,6 @@ import time
 from pathlib import Path
 
 import pytest
-
-pytest.importorskip("hora._core")
-
 from bare import BARE
 
 DEADLINE_S = 60  # for a whole job

@@ -5,10 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-import pytest
 from bare import BARE
-
-pytest.importorskip("hora._core")
 
 _PROGRAM = """
 import signal, subprocess

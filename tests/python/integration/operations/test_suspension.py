@@ -10,11 +10,8 @@ import time
 from pathlib import Path
 
 import pytest
-from hosts import Hosts
-
-pytest.importorskip("hora._core")
-
 from bare import BARE
+from hosts import Hosts
 from local_job import DEADLINE_S, start, wait_for
 
 TIMEOUT_S = 4

@@ -12,7 +12,6 @@ from hosts import Hosts
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
-pytest.importorskip("hora._core")
 
 from digits import check_training, training_words
 

@@ -10,8 +10,6 @@ import pytest
 from bare import BARE
 from manual_commands import check, prepare, shell
 
-pytest.importorskip("hora._core")
-
 DEADLINE_S = 100
 pytestmark = pytest.mark.cpu_bound
 COMMANDS = manual.commands("")

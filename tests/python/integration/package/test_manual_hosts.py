@@ -10,9 +10,8 @@ from pathlib import Path
 import hosts
 import manual
 import pytest
+from hora import _core
 from manual_commands import check, prepare, shell
-
-core = pytest.importorskip("hora._core")
 
 DEADLINE_S = 100
 pytestmark = pytest.mark.cpu_bound
@@ -73,6 +72,6 @@ def test_commands(run_page, page):
 def test_mpi_commands(run_page, page):
     if not shutil.which("mpirun.openmpi"):
         pytest.skip("mpirun.openmpi missing (apt-get install openmpi-bin)")
-    if not Path(core.__file__).with_name("hora_mpi_ompi.so").exists():
+    if not Path(_core.__file__).with_name("hora_mpi_ompi.so").exists():
         pytest.skip("hora_mpi_ompi.so is not built (Debian: libopenmpi-dev)")
     run_page(page, OVER_MPI[page], **OPEN_MPI)

@@ -6,10 +6,7 @@ import os
 import shutil
 import sys
 
-import pytest
 from hosts import Hosts
-
-pytest.importorskip("hora._core")
 
 PROGRAM = """
 import os

@@ -22,7 +22,6 @@ from separate_hosts import PRIVATE_DIRECTORIES, SeparateHosts, SlurmOnHosts
 from torchruns import TORCHRUN
 
 pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 pytestmark = pytest.mark.cpu_bound
 
 DEADLINE_S = 100

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 from bare import BARE
+from hora import _core
 from hosts import Hosts
 from mpiruns import AS_ROOT, need_plugin, network_options, path_to
 from ranks import check_ranks, rank_words
 
 pytest.importorskip("torch")
-core = pytest.importorskip("hora._core")
 
 DEADLINE_S = 100
 OPTIONS = {"openmpi": ("--oversubscribe", "--bind-to", "none"), "mpich": ()}
@@ -151,7 +151,7 @@ def test_the_mpi_of_a_wheel_is_found_and_used(wheel, tmp_path, rank_env):
     family = wheel.name
     shutil.copytree(wheel, tmp_path / "env", symlinks=True)
     inside = Path(sysconfig.get_path("purelib", vars={"base": str(tmp_path / "env")}))
-    shutil.copytree(Path(core.__file__).parent, inside / "hora")
+    shutil.copytree(Path(_core.__file__).parent, inside / "hora")
     library = "libmpi.so.40" if family == "openmpi" else "libmpi.so.12"
     program = [*rank_words(tmp_path)]
     program[2] += 'print([line for line in open("/proc/self/maps") if "libmpi" in line])\n'

@@ -18,8 +18,6 @@ from hosts import Hosts
 from pmi_ranks import WITHOUT_HOME, steps
 from ranks import check_ranks, rank_words
 
-pytest.importorskip("hora._core")
-
 WHEELS = Path(sys.prefix) / "mpi"  # HORA_SETUP_ALL=1 make setup installs them
 MPIS = {
     "openmpi": ("mpirun.openmpi", "libmpi.so.40"),

@@ -17,7 +17,6 @@ from ranks import check_ranks, rank_words
 from slurm import Slurm, unavailable_reason
 
 pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 

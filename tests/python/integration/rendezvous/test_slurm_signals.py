@@ -9,7 +9,6 @@ import pytest
 from slurm import Slurm, unavailable_reason
 from waiting import wait_until
 
-pytest.importorskip("hora._core")
 if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 

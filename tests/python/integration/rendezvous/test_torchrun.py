@@ -13,7 +13,6 @@ from ranks import check_ranks, rank_words
 from torchruns import DEADLINE_S, TORCHRUN, run_on
 
 pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 
 _GROUP = f"""

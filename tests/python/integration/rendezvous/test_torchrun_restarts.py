@@ -9,7 +9,6 @@ from bare import BARE
 from torchruns import DEADLINE_S, TORCHRUN, run_on
 
 pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 
 _RESTARTED = f"""{BARE}

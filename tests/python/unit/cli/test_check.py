@@ -173,7 +173,6 @@ def test_missing_core_fails_with_build_advice(fake_probes, monkeypatch, capsys):
 
 
 def test_network_finding_names_the_chosen_interface(monkeypatch):
-    pytest.importorskip("hora._core")
     found, interfaces = machine.network_findings({"HORA_NETWORK_INTERFACES": "lo"})
     assert found.state == "ok" and found.detail.startswith("lo 127.0.0.1")
     assert [each["name"] for each in interfaces if each["is_chosen"]] == ["lo"]
@@ -182,7 +181,6 @@ def test_network_finding_names_the_chosen_interface(monkeypatch):
 
 
 def test_unknown_interface_fails(fake_probes, monkeypatch, capsys):
-    pytest.importorskip("hora._core")
     monkeypatch.setenv("HORA_NETWORK_INTERFACES", "eth9")
     assert main(["check"]) == 1
     out = capsys.readouterr().out

@@ -10,8 +10,10 @@ from hora.cli import self_test
 from hora.cli.main import main
 from hora.cli.self_test.report import GPU_WORK, LATE_RANK, TORCH_NCCL, WORK, Report
 
-torch = pytest.importorskip("torch")
-cases = pytest.importorskip("hora.cli.self_test.cases", exc_type=ImportError)
+pytest.importorskip("torch")
+
+import torch
+from hora.cli.self_test import cases
 
 
 def case(part, dtype=torch.int32, count=4, reduction=""):

@@ -7,7 +7,6 @@ import os
 import pytest
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory  # noqa: E402
 from hora.membership.detect import MEMORY  # noqa: E402

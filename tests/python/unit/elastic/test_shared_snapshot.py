@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("hora._core")
 
 from hora.torch.elastic.storage import shared_snapshot  # noqa: E402
 from hora.torch.elastic.storage.shared_snapshot import (  # noqa: E402

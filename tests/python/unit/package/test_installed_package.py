@@ -8,8 +8,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from hora import _core
 
-CORE = Path(pytest.importorskip("hora._core").__file__)
+CORE = Path(_core.__file__)
 LIBHORA = CORE.with_name("libhora.so")
 
 
