@@ -11,11 +11,9 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import signal
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
@@ -30,12 +28,13 @@ from benchmarks.goals import (
     results,
     scaling_goals,
 )
-from benchmarks.goals.measure import Bench
+from benchmarks.goals.measure import Bench, GoalFunction
 
 
-def goals_of(*modules: ModuleType) -> dict[str, Callable[[Bench], None]]:
-    items = (item for module in modules for item in vars(module).items())
-    return {name.upper(): x for name, x in items if re.fullmatch(r"[a-z]\d+", name)}
+def goals_of(*modules: ModuleType) -> dict[str, GoalFunction]:
+    """Returns the functions of ``modules`` that are marked as goals, by their codes."""
+    values = (value for module in modules for value in vars(module).values())
+    return {value.goal_code: value for value in values if hasattr(value, "goal_code")}
 
 
 # Each suite publishes its figures to results/SUITE.json.

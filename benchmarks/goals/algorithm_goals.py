@@ -1,4 +1,4 @@
-"""The goals for algorithms and codecs. Function ``aN`` measures goal AN, and so on.
+"""The goals for algorithms and codecs.
 
 Most jobs have two hosts with two ranks each. Like Gloo, they do not encrypt tensors. The
 measurements on the ranks are in ../algorithms/calls.py.
@@ -11,7 +11,7 @@ import math
 
 from benchmarks.algorithms import calls
 from benchmarks.goals.jobs import JobSpec, Link, built_program, run_program
-from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.results import KIB, MIB
 
 PLAINTEXT = (("HORA_DATA_PLANE", "auth"),)
@@ -22,7 +22,8 @@ def two_hosts(mbit: int, backend: str = "tcp") -> JobSpec:
     return JobSpec((*PLAINTEXT, ("HORA_BACKEND", backend)), Link(mbit=mbit), ranks=(2, 2))
 
 
-def a2(bench: Bench) -> None:
+@goal("A2")
+def parameter_servers_with_stragglers(bench: Bench) -> None:
     """Parameter servers with stragglers, against synchronous training."""
     job, seconds = bench.jobs.get(JobSpec(ranks=(4,), servers=2)), 0.5 if bench.is_quick else 5
     for case, slowdown, limits in (
@@ -42,7 +43,8 @@ def a2(bench: Bench) -> None:
             bench.at_least(f"{name}, speedup", rates[name] / rates["synchronous"], limit)
 
 
-def a3(bench: Bench) -> None:
+@goal("A3")
+def parameter_server_scaling(bench: Bench) -> None:
     """Two parameter servers against one, each with a link of 100 Mbit/s."""
     job = JobSpec(PLAINTEXT, Link(interfaces=2, mbit=100), ranks=(2, 0), servers=2)
     tensor_bytes = KIB if bench.is_quick else 64 * KIB
@@ -53,7 +55,8 @@ def a3(bench: Bench) -> None:
     bench.at_least("speedup", times["1"] / times["2"], 1.7)
 
 
-def a4(bench: Bench) -> None:
+@goal("A4")
+def local_sgd_overlap(bench: Bench) -> None:
     """Wait time of LocalSGD without and with overlap, at 100 Mbit/s."""
     job, rounds = bench.jobs.get(two_hosts(100)), 1 if bench.is_quick else 5
     without, overlapped = (job.call(calls.local_sgd_wait, steps, rounds)[0] for steps in (0, 24))
@@ -61,7 +64,8 @@ def a4(bench: Bench) -> None:
     bench.at_least("reduction", without / max(overlapped, 1e-9), 10)
 
 
-def a5(bench: Bench) -> None:
+@goal("A5")
+def small_allreduce_during_large(bench: Bench) -> None:
     """A 4 KiB allreduce while a 64 MiB allreduce is in flight, at 1 Gbit/s."""
     job = bench.jobs.get(two_hosts(1000))
     times = job.call(calls.concurrent_allreduces, 1 if bench.is_quick else 5)[0]
@@ -69,7 +73,8 @@ def a5(bench: Bench) -> None:
     bench.at_least("speed of the large one against alone", times["alone"] / times["both"], 0.95)
 
 
-def a6(bench: Bench) -> None:
+@goal("A6")
+def gossip_traffic_and_pause(bench: Bench) -> None:
     """Traffic of gossip against allreduce, and the effect of a paused rank."""
     job, pause_s = bench.jobs.get(two_hosts(1000, "flat-tcp")), 2  # also counts bytes within a host
     allreduce, gossip = (job.call(calls.step_megabytes, x)[0] for x in (False, True))
@@ -78,7 +83,8 @@ def a6(bench: Bench) -> None:
     bench.at_least("pause over the wait of another rank", pause_s / waited_s, 2)
 
 
-def b2(bench: Bench) -> None:
+@goal("B2")
+def bytes_per_step(bench: Bench) -> None:
     """Bytes that a host sends in a training step, against DDP on Gloo."""
     job = bench.jobs.get(two_hosts(1000))
     sent = {name: job.call(calls.training_step_megabytes, name)[0] for name in calls.STEP_VARIANTS}
@@ -97,7 +103,8 @@ def step_times(bench: Bench, mbit: int) -> dict[str, float]:
     return bench.shared[case]
 
 
-def s1(bench: Bench) -> None:
+@goal("S1")
+def codec_steps_on_slow_link(bench: Bench) -> None:
     """Training step with each codec at 100 Mbit/s, against DDP on Gloo."""
     times = step_times(bench, 100)
     limits = {"uncompressed": 0.97, "Int8": 3.4, "Int4": 5.5, "TopK": 11, "PowerSGD": 12}
@@ -105,7 +112,8 @@ def s1(bench: Bench) -> None:
         bench.at_least(f"{name}, speedup", times["DDP"] / times[name], limit)
 
 
-def s2(bench: Bench) -> None:
+@goal("S2")
+def codecs_on_fast_link(bench: Bench) -> None:
     """Allreduce of 32 MiB and training step with codecs, at 1 Gbit/s."""
     job, size = two_hosts(1000), bench.size(32 * MIB)
     codecs = ("uncompressed", "Int8", "Int4")
@@ -118,7 +126,8 @@ def s2(bench: Bench) -> None:
         bench.at_least(f"step, speedup of Int8 over {name}", times[name] / times["Int8"], limit)
 
 
-def s3(bench: Bench) -> None:
+@goal("S3")
+def automatic_compression(bench: Bench) -> None:
     """Training step with compression="auto" against the fastest of its candidates."""
     for mbit in (100, 1000):
         times = step_times(bench, mbit)
@@ -126,7 +135,8 @@ def s3(bench: Bench) -> None:
         bench.at_least(f"{mbit} Mbit/s, speedup", fastest / times["auto"], 0.97)
 
 
-def s4(bench: Bench) -> None:
+@goal("S4")
+def codec_throughput(bench: Bench) -> None:
     """Throughput of the codecs on one thread."""
     options = ["format=json", "repetitions=9", "enable_random_interleaving=true"]
     options += [f"min_time={0.001 if bench.is_quick else 0.1}"]

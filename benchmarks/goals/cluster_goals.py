@@ -1,4 +1,4 @@
-"""The goals for several hosts. Function ``cN`` measures goal CN, and its docstring is the title.
+"""The goals for several hosts.
 
 With a delay between the hosts, waiting dominates, so a time in round trips hardly depends on the
 machine. In those measurements, hora runs with ``HORA_REPLACE_GLOO=1``.
@@ -18,7 +18,7 @@ from benchmarks.goals import cluster_calls, peers
 from benchmarks.goals.cluster_calls import ARRAY_CALLS, COMPARED_CALLS, INIT, NEW_GROUP
 from benchmarks.goals.collectives import dist_collective, hvd_collective, new_group_seconds
 from benchmarks.goals.jobs import QUIET, JobSpec, Link, require_hosts
-from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.results import MIB, TRIPS, format_size
 
 Layout = tuple[int, int]  # hosts, and ranks per host
@@ -77,7 +77,8 @@ def round_trips(
     return {name: known[name] for name in names}
 
 
-def c1(bench: Bench) -> None:
+@goal("C1")
+def calls_with_delay(bench: Bench) -> None:
     """Calls of torch.distributed against Gloo, on hosts with a delay."""
     for layout in ((8, 1), (16, 1), (4, 4)):
         with bench.part():
@@ -90,7 +91,8 @@ def c1(bench: Bench) -> None:
             bench.at_least(f"{table}, geometric mean of the speedups", speedup, 4)
 
 
-def c2(bench: Bench) -> None:
+@goal("C2")
+def collective_round_trips(bench: Bench) -> None:
     """Round trips of the smallest collectives."""
     calls = [*cluster_calls.SMALLEST_CALLS, *ARRAY_CALLS]
     for hosts, limit in ((16, 1.5), (64, 2.5)):
@@ -103,7 +105,8 @@ def c2(bench: Bench) -> None:
                 bench.at_most(f"{hosts} hosts, {name}", trips[name], limit + extra, TRIPS)
 
 
-def c3(bench: Bench) -> None:
+@goal("C3")
+def startup_round_trips(bench: Bench) -> None:
     """Round trips to start a job and to create a group."""
     limits = {INIT: 30, NEW_GROUP: 4, cluster_calls.ADD_PROCESS_SET: 4}
     for hosts in (16, 64):
@@ -112,7 +115,8 @@ def c3(bench: Bench) -> None:
                 bench.at_most(f"{hosts} hosts, {name}", trips, limits[name], TRIPS)
 
 
-def c4(bench: Bench) -> None:
+@goal("C4")
+def new_group_time(bench: Bench) -> None:
     """new_group on one host against Gloo."""
     jobs = {"hora": bench.jobs.get(JobSpec(variables=REPLACE_GLOO))}
     jobs["Gloo"] = bench.jobs.get(JobSpec())
@@ -125,7 +129,8 @@ def c4(bench: Bench) -> None:
     bench.at_most("time over Gloo's", times["hora"] / times["Gloo"], 1)
 
 
-def c6(bench: Bench) -> None:
+@goal("C6")
+def file_descriptors_of_large_job(bench: Bench) -> None:
     """A job of 128 hosts gives right results with few file descriptors."""
     with cluster_job(bench, (128, 1), "hora") as job:
         before = job.call(cluster_calls.resources)
@@ -142,7 +147,8 @@ def c6(bench: Bench) -> None:
     bench.at_most("descriptors that the median rank opened", statistics.median(added), 64, "")
 
 
-def c7(bench: Bench) -> None:
+@goal("C7")
+def unused_group_cost(bench: Bench) -> None:
     """Cost of a group that is not used."""
     groups = 2 if bench.is_quick else 20
     with cluster_job(bench, (4, 1), "hora") as job:
@@ -183,7 +189,8 @@ def check_speedup(bench: Bench, label: str, times: dict[str, float], limit: floa
     bench.at_least(f"{label}, speedup", times["Gloo"] / times["hora"], limit)
 
 
-def c8(bench: Bench) -> None:
+@goal("C8")
+def link_utilization(bench: Bench) -> None:
     """Allreduce between two hosts fills two interfaces, and a link with a long delay."""
     with bench.part():
         one = compare_on_link(bench, "1 Gbit/s", 16 * MIB, Link(mbit=1000))

@@ -1,4 +1,4 @@
-"""The goals for one GPU. Function ``gN`` measures goal GN, and its docstring is the title.
+"""The goals for one GPU.
 
 The timed calls are in ../gpu/calls.py. `make bench-gpu` builds what they need.
 """
@@ -10,7 +10,7 @@ import json
 import torch
 
 from benchmarks.goals.jobs import JobSpec, built_program, run_program
-from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.peers import UnavailableError
 from benchmarks.goals.results import MIB, format_size
 from benchmarks.gpu import calls
@@ -34,14 +34,16 @@ def pack_bench() -> dict[str, dict[str, float]]:
     return {record["method"]: record for record in map(json.loads, lines) if "method" in record}
 
 
-def g1(bench: Bench) -> None:
+@goal("G1")
+def packing_bandwidth(bench: Bench) -> None:
     """Packing and unpacking ResNet-50 against the copy bandwidth of the device."""
     speeds = {method: record["GB/s"] for method, record in pack_bench().items()}
     bench.record("packing", "bytes read and written", speeds, "GB/s")
     bench.at_least("bandwidth ratio", speeds["pack and unpack"] / speeds["one large copy"], 0.8)
 
 
-def g2(bench: Bench) -> None:
+@goal("G2")
+def packing_against_copies(bench: Bench) -> None:
     """Packing and unpacking ResNet-50 against one copy_ per tensor."""
     require_gpu(bench)
     times = {"hora": pack_bench()["pack and unpack"]["us"] / 1e6}
@@ -50,7 +52,8 @@ def g2(bench: Bench) -> None:
     bench.at_least("speedup", times["PyTorch"] / times["hora"], 3)
 
 
-def g3(bench: Bench) -> None:
+@goal("G3")
+def launch_latency(bench: Bench) -> None:
     """Time from the submission of an operation to its launch, on one rank that calls NCCL."""
     require_gpu(bench)
     job, samples = bench.jobs.get(WITH_NCCL), 10 if bench.is_quick else 1000
@@ -63,7 +66,8 @@ def g3(bench: Bench) -> None:
                 bench.at_most(case, times["launch"], 15e-6, "s")
 
 
-def g4(bench: Bench) -> None:
+@goal("G4")
+def optimizer_overhead(bench: Bench) -> None:
     """Training step of ResNet-50 with DistributedOptimizer on one rank, against plain PyTorch."""
     require_gpu(bench)
     steps, batch, pixels = (1, 2, 32) if bench.is_quick else (10, 64, 224)
@@ -77,7 +81,8 @@ def g4(bench: Bench) -> None:
         bench.at_most(f"{case}, overhead", 100 * (times["hora"] / times["PyTorch"] - 1), 1, "%")
 
 
-def g5(bench: Bench) -> None:
+@goal("G5")
+def allreduce_through_host_memory(bench: Bench) -> None:
     """Allreduce through host memory against Gloo, on two ranks that share a GPU."""
     require_gpu(bench)
     for nbytes in (MIB << power for power in range(7)):

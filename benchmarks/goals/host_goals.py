@@ -1,4 +1,4 @@
-"""The goals for one host. Function ``hN`` measures goal HN, and its docstring is the title.
+"""The goals for one host.
 
 The timed calls are in collectives.py and training_steps.py. A job has 2 ranks.
 """
@@ -17,7 +17,7 @@ from benchmarks.goals.collectives import (
     mpi_collective,
 )
 from benchmarks.goals.jobs import JobPool, JobSpec
-from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, format_size
 from benchmarks.goals.training_steps import hvd_step, torch_step
 
@@ -27,7 +27,8 @@ ALONE = JobSpec(ranks=(1,))  # horarun gives a single rank a thread for each cor
 HOROVOD = JobSpec(is_horovod=True)
 
 
-def h1(bench: Bench) -> None:
+@goal("H1")
+def sharded_update_step_time(bench: Bench) -> None:
     """Training step with ShardedUpdate against AllReduce."""
     limits = {models.WIDE_ADAMW: 0.78, models.WIDE_FUSED: 0.9}
     if not bench.is_quick:
@@ -45,7 +46,8 @@ def h1(bench: Bench) -> None:
         bench.at_most(f"{workload.name}, time ratio", times["hora"] / times["AllReduce"], limit)
 
 
-def h2(bench: Bench) -> None:
+@goal("H2")
+def sharded_update_memory(bench: Bench) -> None:
     """Memory of a host with ShardedUpdate against ZeroRedundancyOptimizer."""
     for workload in [models.DIGITS] if bench.is_quick else [models.LARGE_ADAMW, models.LARGE_GPT]:
         used = {}
@@ -57,7 +59,8 @@ def h2(bench: Bench) -> None:
         bench.at_most(f"{workload.name}, memory ratio", used["hora"] / used["Gloo"], 1)
 
 
-def h3(bench: Bench) -> None:
+@goal("H3")
+def small_call_latency(bench: Bench) -> None:
     """Small calls of torch.distributed against Gloo."""
     functions = ["all_reduce", "broadcast", "all_gather", "all_gather_single"]
     functions += ["reduce_scatter", "reduce_scatter_single"]
@@ -74,7 +77,8 @@ def h3(bench: Bench) -> None:
         bench.at_least(f"{case}, speedup", times["Gloo"] / times["hora"], 10)
 
 
-def h5(bench: Bench) -> None:
+@goal("H5")
+def host_regressions(bench: Bench) -> None:
     """Collectives, an idle rank and generation against an earlier version of hora."""
     python = reference_python(bench)
     for measure in (idle_rank, one_host_collectives, generation):

@@ -19,6 +19,22 @@ TURN_S = 0.02  # approximate length of a turn, unless MIN_CALLS take longer
 MIN_CALLS = 2
 MIN_ROUNDS = 5
 
+GoalFunction = Callable[["Bench"], None]
+
+
+def goal(code: str) -> Callable[[GoalFunction], GoalFunction]:
+    """Marks a function of a file ``*_goals.py`` as a goal. Its docstring is the goal's title.
+
+    Args:
+        code: The name of the goal on the command line and in the output, such as "H3".
+    """
+
+    def mark(function: GoalFunction) -> GoalFunction:
+        function.goal_code = code
+        return function
+
+    return mark
+
 
 @dataclass(frozen=True)
 class Variant:
@@ -78,11 +94,11 @@ class Bench:
         self._seconds = seconds  # overrides the duration of every row
         self._outcome = Outcome()
 
-    def measure(self, goal: Callable[[Bench], None]) -> Outcome:
+    def measure(self, function: GoalFunction) -> Outcome:
         """Runs a goal and stops its jobs."""
         self._outcome, self.jobs = Outcome(), JobPool()
         with self.part(), self.jobs:
-            goal(self)
+            function(self)
         return self._outcome
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""The goals on three networks. Function ``nN`` measures goal NN, and its docstring is the title.
+"""The goals on three networks.
 
 TCP keeps the kernel's settings. hora runs with ``HORA_REPLACE_GLOO=1``, and gets the racks in
 ``HORA_RACKS``. All libraries run on the same hosts and take turns.
@@ -33,7 +33,7 @@ from benchmarks.goals.jobs import (
     require_hosts,
     run_program,
 )
-from benchmarks.goals.measure import Bench
+from benchmarks.goals.measure import Bench, goal
 from benchmarks.goals.network_calls import OPERATIONS
 from benchmarks.goals.results import GLOO_FP16, KIB, MIB, TRIPS, format_size
 
@@ -180,14 +180,16 @@ def record_rate_limited(bench: Bench, table: str, setup: Setup, least: Sequence[
                 bench.at_most(f"{case}, uplink's bytes over the least", carried, 1.05)
 
 
-def n1(bench: Bench) -> None:
+@goal("N1")
+def collectives_on_switch(bench: Bench) -> None:
     """Collectives of 16 MiB on one switch."""
     for name in CONGESTION_CONTROLS:
         setup = replace(SWITCH, congestion_control=name)
         record_rate_limited(bench, "switch", setup, (14 / 8, 7 / 8, 7 / 8, 1))
 
 
-def n2(bench: Bench) -> None:
+@goal("N2")
+def collectives_on_racks(bench: Bench) -> None:
     """Collectives of 16 MiB on two racks."""
     for name in CONGESTION_CONTROLS:
         for is_alternating in (False, True):
@@ -201,7 +203,8 @@ def record_round_trips(bench: Bench, table: str, case: str, timing: Timing) -> N
     bench.at_most(f"{case}, time over the best peer's", timing.over_best_peer(), 1)
 
 
-def n3(bench: Bench) -> None:
+@goal("N3")
+def collectives_on_distant_hosts(bench: Bench) -> None:
     """Collectives of 4 MiB on distant hosts, also after a second without traffic."""
     for hosts, name in ((hosts, name) for hosts in (8, 16) for name in CONGESTION_CONTROLS):
         setup = replace(DISTANT, hosts=hosts, congestion_control=name)
@@ -217,7 +220,8 @@ def n3(bench: Bench) -> None:
                         bench.at_least(f"{table}, speedup over Gloo", speedup, 3)
 
 
-def n4(bench: Bench) -> None:
+@goal("N4")
+def ddp_step_on_distant_hosts(bench: Bench) -> None:
     """DDP step with 3 MB of gradients on 16 distant hosts."""
     for name in CONGESTION_CONTROLS:
         setup, seconds = replace(DISTANT, hosts=16, congestion_control=name), {}
@@ -233,7 +237,8 @@ def n4(bench: Bench) -> None:
             bench.at_least("speedup", seconds["Gloo"] / seconds["hora"], 3)
 
 
-def n5(bench: Bench) -> None:
+@goal("N5")
+def allreduce_on_unlimited_link(bench: Bench) -> None:
     """Allreduce between two hosts on an unlimited link, against Gloo without encryption."""
     limits = {12_000: (5, 4), 1_500_000: (3, 1.1), 25_000_000: (2, 0.6)}
     for has_tls, label in ((False, "unlimited link"), (True, "unlimited link, TLS")):
@@ -309,7 +314,8 @@ def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, floa
     return bench.shared[key]
 
 
-def n6(bench: Bench) -> None:
+@goal("N6")
+def fine_tuning_time_to_loss(bench: Bench) -> None:
     """An unedited Trainer fine-tunes a small BERT until it reaches Gloo's validation loss."""
     for case, setup in NETWORKS.items():
         with bench.part():
@@ -317,7 +323,8 @@ def n6(bench: Bench) -> None:
             bench.at_least(f"{case}, speedup with {CODEC}", seconds["Gloo"] / seconds[CODEC], 3)
 
 
-def n7(bench: Bench) -> None:
+@goal("N7")
+def small_calls_on_distant_hosts(bench: Bench) -> None:
     """Small calls on 8 distant hosts against all peers, and the start of a job."""
     with bench.part(), emulated(bench, DISTANT) as network, all_libraries(bench, network) as jobs:
         for op, nbytes in ((op, nbytes) for nbytes in (4, 128 * KIB) for op in OPERATIONS):
@@ -334,7 +341,8 @@ def n7(bench: Bench) -> None:
             bench.at_most(name, trips, limits[name], TRIPS)
 
 
-def n8(bench: Bench) -> None:
+@goal("N8")
+def masked_language_model_training(bench: Bench) -> None:
     """The model of N6 as a masked language model, whose tied embeddings leave no zeros to omit."""
     require_hosts()
     steps = 1 if bench.is_quick else TIED_TRAINING_STEPS
@@ -360,7 +368,8 @@ def first_calls(bench: Bench, library: str, op: str) -> list[float]:
     return seconds
 
 
-def n9(bench: Bench) -> None:
+@goal("N9")
+def first_calls_on_distant_hosts(bench: Bench) -> None:
     """The first calls of 4 MiB on 13 distant hosts, whose connections have small windows."""
     for op in ("allreduce", "broadcast"):
         with bench.part():

@@ -1,4 +1,4 @@
-"""The costs of fault tolerance. Function ``rN`` runs a script of ../training, and has no target."""
+"""The costs of fault tolerance. Each goal runs a script of ../training, and has no target."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ import sys
 
 from benchmarks.goals import peers
 from benchmarks.goals.jobs import require_hosts, run_program
-from benchmarks.goals.measure import Bench
+from benchmarks.goals.measure import Bench, goal
 from benchmarks.goals.results import ROOT
 
 SCRIPTS = ROOT / "benchmarks" / "training"
 TRAINERS = {"transformers": "Hugging Face `Trainer`", "lightning": "Lightning"}
 
 
-def r1(bench: Bench) -> None:
+@goal("R1")
+def commit_time(bench: Bench) -> None:
     """Time of an elastic commit."""
     command = [sys.executable, SCRIPTS / "commits.py", f"--steps={8 if bench.is_quick else 40}"]
     for case, options in {"Gradients present": [], "After `zero_grad()`": ["--zero-grad"]}.items():
@@ -22,7 +23,8 @@ def r1(bench: Bench) -> None:
         bench.record("commits", case, {name: float(ms) / 1e3 for name, ms in figures})
 
 
-def r2(bench: Bench) -> None:
+@goal("R2")
+def trainer_restart_time(bench: Bench) -> None:
     """Time from a kill to a trainer's next step, against torchrun."""
     path = peers.python_path("Transformers", "Accelerate", "Lightning")
     command = ["env", f"PYTHONPATH={path}", sys.executable, SCRIPTS / "restarts.py"]

@@ -1,4 +1,4 @@
-"""The goals for the training step. Function ``tN`` measures goal TN; its docstring is the title.
+"""The goals for the training step.
 
 Every library has its default settings, so ``DistributedOptimizer`` encrypts and the others do not.
 *Efficiency* is the time of a step without communication, divided by its time with communication.
@@ -22,7 +22,7 @@ from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks
 from benchmarks.goals import host_goals, jobs, models, network_goals, peers, scaling_steps
 from benchmarks.goals.collectives import hvd_collective
-from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.network_goals import DISTANT, RACKS, SWITCH, Setup, emulated
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
@@ -186,7 +186,8 @@ def host_counts(bench: Bench) -> Sequence[int]:
     return [4] if bench.is_quick else [4, 6, 8]
 
 
-def t1(bench: Bench) -> None:
+@goal("T1")
+def scaling_on_switch(bench: Bench) -> None:
     """Scaling efficiency on a switch, with emulated computation."""
     for hosts in host_counts(bench):
         with bench.part():
@@ -199,7 +200,8 @@ def t1(bench: Bench) -> None:
                 bench.record("step-traffic", case, sent, "MB")
 
 
-def t2(bench: Bench) -> None:
+@goal("T2")
+def real_resnet_scaling(bench: Bench) -> None:
     """Scaling efficiency of a real ResNet-18 on two hosts with a link of 1 Gbit/s."""
     jobs.require_hosts()
     workload, case = models.DIGITS if bench.is_quick else models.RESNET18, "ResNet-18, 2 hosts"
@@ -222,7 +224,8 @@ def t2(bench: Bench) -> None:
     bench.at_least("DDP, speedup over Gloo", seconds[DDP_ON_GLOO] / seconds[DDP_ON_HORA], 1.05)
 
 
-def t3(bench: Bench) -> None:
+@goal("T3")
+def step_cpu_time(bench: Bench) -> None:
     """CPU time of the steps of T1, against DDP on Gloo."""
     for hosts in host_counts(bench):
         with bench.part():
@@ -232,7 +235,8 @@ def t3(bench: Bench) -> None:
                     bench.at_most(f"{case}, {name}, CPU time over Gloo's", ratio, 1)
 
 
-def t4(bench: Bench) -> None:
+@goal("T4")
+def uncompressed_fine_tuning(bench: Bench) -> None:
     """The fine-tuning of N6 without compression, on the switch and across racks."""
     for case, setup, limit in (("Switch", SWITCH, 1.5), ("Racks", RACKS, 2)):
         with bench.part():
@@ -240,7 +244,8 @@ def t4(bench: Bench) -> None:
             bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], limit)
 
 
-def t5(bench: Bench) -> None:
+@goal("T5")
+def training_regressions(bench: Bench) -> None:
     """Training steps on one host, and dense tensors between two, against an earlier version."""
     python = host_goals.reference_python(bench)
     with bench.part():
@@ -267,7 +272,8 @@ def run_horovod_script(network: Network, prefix: Path, arguments: Sequence[str],
         return json.load(result)
 
 
-def t6(bench: Bench) -> None:
+@goal("T6")
+def horovod_script_fine_tuning(bench: Bench) -> None:
     """An unedited Horovod script fine-tunes MiniLM on 4 hosts, against the real Horovod."""
     jobs.require_hosts()
     horovod = peers.install_horovod(has_transformers=True)
@@ -306,7 +312,8 @@ def emulated_efficiency(
     return {name: 100 * step_s / step.seconds for name, step in steps.items()}
 
 
-def t7(bench: Bench) -> None:
+@goal("T7")
+def scaling_on_distant_hosts(bench: Bench) -> None:
     """Scaling efficiency on distant hosts, with emulated computation."""
     resnet, bert = emulated_gradients()
     for gradients, hosts, round_trip_ms, step_s in ((resnet, 4, 24, 0.6), (bert, 6, 40, 0.9)):
@@ -319,7 +326,8 @@ def t7(bench: Bench) -> None:
             bench.at_least(f"{case}, efficiency over that of {DDP_ON_HORA}", ratio, 1)
 
 
-def t8(bench: Bench) -> None:
+@goal("T8")
+def scaling_with_several_ranks_per_host(bench: Bench) -> None:
     """Scaling efficiency with several ranks per host, with emulated computation."""
     resnet, _ = emulated_gradients()
     # As in T1, the backward pass lasts about as long as the transfer.
@@ -327,7 +335,8 @@ def t8(bench: Bench) -> None:
     check_efficiency(bench, f"{resnet.name}, 2 hosts of 3 ranks", percent, 95)
 
 
-def t9(bench: Bench) -> None:
+@goal("T9")
+def scaling_across_racks(bench: Bench) -> None:
     """Scaling efficiency across two racks, with emulated computation."""
     resnet, _ = emulated_gradients()
     # The backward pass lasts about as long as the uplink needs to carry the gradients once.

@@ -20,7 +20,7 @@ pytest.importorskip("torch")
 from benchmarks.cluster.network import unavailable_reason
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.scaling_goals import FORKED, t1
+from benchmarks.goals.scaling_goals import FORKED, scaling_on_switch
 
 TIMEOUT_S = 300
 pytestmark = pytest.mark.cpu_bound
@@ -104,7 +104,7 @@ def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypat
         pytest.skip(reason)
     monkeypatch.setattr(jobs, "launch_horovod", mock.Mock(side_effect=peers.UnavailableError))
     bench = Bench(is_quick=True)
-    traffic = bench.measure(t1).tables["step-traffic"]["ResNet-50, 4 hosts"].values
+    traffic = bench.measure(scaling_on_switch).tables["step-traffic"]["ResNet-50, 4 hosts"].values
     assert not bench.has_failed and traffic.keys() == FORKED.keys()
     assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
 
