@@ -65,9 +65,12 @@ class RecoveryChecker:
     def _train(self, recipe: Recipe, kills: Sequence[Kill]) -> tuple[list[dict[str, Any]], str]:
         """Returns the result of each rank and the job's output."""
         options = ["-np", str(recipe.size), "--min-np", str(recipe.size)]
-        options += ["--backend", "flat-tcp"] * recipe.uses_tcp
-        options += ["--servers", "1"] * (recipe.algorithm == "parameter_server")
-        options += ["--replace-gloo"] * (recipe.algorithm == "ddp_replace_gloo")
+        if recipe.uses_tcp:
+            options += ["--backend", "flat-tcp"]
+        if recipe.algorithm == "parameter_server":
+            options += ["--servers", "1"]
+        if recipe.algorithm == "ddp_replace_gloo":
+            options.append("--replace-gloo")
         with tempfile.TemporaryDirectory(prefix="hora-recovery-") as name:
             folder = Path(name)
             script = [_RANK_SCRIPT, name, json.dumps(recipe), json.dumps(kills)]

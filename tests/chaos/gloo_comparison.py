@@ -121,7 +121,8 @@ def run_seed(seed: int) -> str:
     """Runs and prints the case of a seed. Returns the outcome."""
     case = Case.draw(seed)
     outcome, reason = compare(case)
-    print(f"seed {seed} {outcome}: {case}" + f"\n  {reason}" * bool(reason), flush=True)
+    details = f"\n  {reason}" if reason else ""
+    print(f"seed {seed} {outcome}: {case}{details}", flush=True)
     return outcome
 
 

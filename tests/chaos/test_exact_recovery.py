@@ -139,7 +139,8 @@ def test_host_keeps_two_copies_of_a_ddp_model_and_one_of_its_frozen_parameters(t
 
 def run_resized(folder, variant):
     options = ["-np", "3", "--min-np", "2", "--elastic-timeout", "20"]
-    options += ["--replace-gloo"] * (variant == "replace_gloo")
+    if variant == "replace_gloo":
+        options.append("--replace-gloo")
     return horarun(options, [RESIZED_DDP, str(folder), variant], folder / "output")
 
 

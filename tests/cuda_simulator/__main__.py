@@ -23,7 +23,8 @@ def main(command: list[str]) -> int:
         if cycle := launch_order.find_violation(Path(name)):
             violations[cycle] = 1
     for line, count in violations.items():
-        print(f"CUDA simulator: {line}" + (f" ({count} times)" * (count > 1)), file=sys.stderr)
+        times = f" ({count} times)" if count > 1 else ""
+        print(f"CUDA simulator: {line}{times}", file=sys.stderr)
     return 1 if violations else status
 
 

@@ -19,7 +19,9 @@ both_apis = pytest.mark.parametrize("api", ["hora.torch", "horovod.torch"])
 
 @functools.cache
 def job_of(api: str) -> subprocess.CompletedProcess[str]:
-    horarun = ["horarun", "-np", "3", "--no-prefix", *["--horovod"] * (api == "horovod.torch")]
+    horarun = ["horarun", "-np", "3", "--no-prefix"]
+    if api == "horovod.torch":
+        horarun.append("--horovod")
     return subprocess.run(
         [*horarun, sys.executable, "-m", "cuda_simulator.work_per_step", api],
         env=os.environ | {"CUDA_SIMULATOR_SKIP_LARGE": "1"},

@@ -14,7 +14,8 @@ def escape(text: str) -> str:
 def ranks_text(ranks: Iterable[int], *, separator: str = ", ", max_ranges: int | None = 6) -> str:
     """Returns "rank 3" or "ranks 0, 2-5". Ranks beyond ``max_ranges`` ranges are only counted."""
     listed = list(ranks)
-    return f"rank{'s' * (len(listed) > 1)} {ranges_text(listed, separator, max_ranges)}"
+    noun = "ranks" if len(listed) > 1 else "rank"
+    return f"{noun} {ranges_text(listed, separator, max_ranges)}"
 
 
 def ranges_text(numbers: Iterable[int], separator: str = ",", max_ranges: int | None = None) -> str:

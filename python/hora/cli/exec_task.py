@@ -89,8 +89,10 @@ def main(argv: Sequence[str]) -> int:
             environ = _task_environment(environ | nccl_variables(environ), args.horovod)
     except (HoraError, OSError) as error:
         return parser.fail(error)
+    if environ["RANK"] != "0":
+        warnings = []
     try:
-        return ExecCommand(command, environ, warnings=warnings * (environ["RANK"] == "0")).run()
+        return ExecCommand(command, environ, warnings=warnings).run()
     except OSError as error:
         print(f"hora exec: cannot run {command[0]}: {error.strerror}", file=sys.stderr)
         return _EXIT_CANNOT_EXECUTE

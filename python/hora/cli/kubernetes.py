@@ -334,7 +334,8 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
         sshd += ["-f", "/dev/null", "-p", _SSH_PORT, "-h", key, "-oPidFile=none"]
         sshd += [f"-oAuthorizedKeysFile={_SSH_KEYS}/authorized_keys", "-oStrictModes=no"]
         sshd += ["-oAuthenticationMethods=publickey"]
-    forwarded += ["--horovod"] * args.horovod
+    if args.horovod:
+        forwarded.append("--horovod")
     start = ["horarun", "-np", str(args.num_proc), *hosts, *ssh, *forwarded, *command]
     launcher = _container(args, "launcher", start)
     launcher["resources"] = {"limits": {"cpu": "1", "memory": "1Gi"}}

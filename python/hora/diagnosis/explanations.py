@@ -103,7 +103,9 @@ def explain_failure(message: str, is_mismatch: bool) -> str:
             "the other call: it may be under a condition, in an exception handler, or after a "
             "loop that the ranks leave at different steps."
         )
-    return f"{message.removesuffix('.')}. {advice}{f' {DDP_FORWARD_REMEDY}' * is_forward}"
+    if is_forward:
+        advice += f" {DDP_FORWARD_REMEDY}"
+    return f"{message.removesuffix('.')}. {advice}"
 
 
 def _explain(own: Report) -> tuple[_Explanation | None, _SetDefault | None]:

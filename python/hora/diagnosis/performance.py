@@ -109,8 +109,9 @@ def _describe_waiting_minority(job: _Job, typical_s: float) -> str:
     if not fast:
         return ""
     share = 100 * median(waiting_s[rank] for rank in fast) / job.elapsed_s
+    verb = "waits" if len(fast) == 1 else "wait"
     return (
-        f"{ranks_text(fast).capitalize()} wait{'s' * (len(fast) == 1)} for {share:.0f} % of "
+        f"{ranks_text(fast).capitalize()} {verb} for {share:.0f} % of "
         f"{job.period}, but not {ranks_text(sorted(waiting_s.keys() - fast))}: the work is uneven."
     )
 

@@ -125,12 +125,15 @@ class WaitGraph:
         shown = [rank][:count]
         while len(shown) < min(count, _MAX_STEPS - 1):
             shown.append(self._links[shown[-1]].next)
-        end = cycle or [link.last] * (count > len(shown))
+        end = cycle
+        if not cycle and count > len(shown):
+            end = [link.last]
         total = count + len(cycle)
         shown = [*shown, *end[: _MAX_STEPS - len(shown)]]
         steps = list(dict.fromkeys(self._describe_wait(each) for each in shown))
         if omitted := total - len(shown):
-            gap = f"The chain continues through {omitted} more rank{'s' * (omitted > 1)}."
+            noun = "ranks" if omitted > 1 else "rank"
+            gap = f"The chain continues through {omitted} more {noun}."
             steps.insert(len(steps) - (not cycle), gap)
         return replace(self._ending(link.last), steps=tuple(steps))
 
@@ -225,8 +228,9 @@ class WaitGraph:
         if operation not in self._steps:
             waiters = self._waiters[operation]
             awaited = "any rank" if operation.needs_any else ranks_text(operation.missing)
+            verb = "waits" if len(waiters) == 1 else "wait"
             self._steps[operation] = (
-                f"{ranks_text(waiters).capitalize()} wait{'s' * (len(waiters) == 1)} for {awaited} "
+                f"{ranks_text(waiters).capitalize()} {verb} for {awaited} "
                 f"in {operation.description}."
             )
         return self._steps[operation]

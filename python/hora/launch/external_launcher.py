@@ -169,7 +169,8 @@ def _with_hora_exec(
             "they need them, put 'hora exec' directly before the program"
         )
         return ExecCommand([*launcher, *command], environment, args.verbose, [warning])
-    wrapper = [python, "-m", "hora.cli", "exec", *["--horovod"] * args.horovod, "--"]
+    flags = ["--horovod"] if args.horovod else []
+    wrapper = [python, "-m", "hora.cli", "exec", *flags, "--"]
     return ExecCommand([*launcher, *wrapper, *command], environment, args.verbose)
 
 

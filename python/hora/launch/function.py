@@ -234,7 +234,8 @@ def _results(folder: Path, size: int, code: int) -> list[Any]:
         if not (failure.is_secondary and missing):
             raise error
     if missing:
-        ranks = f"rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
+        noun = "ranks" if len(missing) > 1 else "rank"
+        ranks = f"{noun} {', '.join(map(str, missing))}"
         hint = "see the output above" if code else "did the function call sys.exit?"
         raise HoraError(
             f"{ranks} exited without a result; horarun's exit code is {code}: {hint}",

@@ -188,7 +188,8 @@ class Job:
         if not self._controller.is_recovering:
             return
         if size != self._size:
-            self._terminal.note(f"continuing with {size} rank{'s' * (size > 1)}")
+            noun = "ranks" if size > 1 else "rank"
+            self._terminal.note(f"continuing with {size} {noun}")
         self._size = size
         if not self._controller.record_reset():
             self._terminal.note("the job has exceeded its limit of resets (--reset-limit)")

@@ -47,7 +47,8 @@ class HostLayout:
         sizes: list[int] = []
         for capacity in slots:
             taken = min(capacity, size - sum(sizes))
-            sizes += [taken] * (taken > 0)
+            if taken > 0:
+                sizes.append(taken)
         return cls(tuple(sizes))
 
     @property

@@ -476,7 +476,7 @@ def test_broadcast_updates_the_statistics_of_normalization(way):
     model.train_on_batch(ROWS[:1], numpy.zeros(1))
     if way == "state":
         hvd.elastic.KerasState(model).sync()
-    train(model, 0, 2, callbacks=[Broadcast(0)] * (way == "callback"))
+    train(model, 0, 2, callbacks=[Broadcast(0)] if way == "callback" else [])
     train(expected, 0, 2)
     assert_array_equal(model.predict(ROWS, verbose=0), expected.predict(ROWS, verbose=0))
 

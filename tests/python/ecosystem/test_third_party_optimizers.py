@@ -121,7 +121,10 @@ def train(kind: type, options: dict[str, Any] | None) -> torch.Tensor:
             optimizer.fused_backward(loss_of(), 0.01)
         else:
             closure()
-            optimizer.step(*[closure] * (name in NEEDS_CLOSURE))
+            if name in NEEDS_CLOSURE:
+                optimizer.step(closure)
+            else:
+                optimizer.step()
     return nn.utils.parameters_to_vector(model.parameters()).detach() - initial
 
 

@@ -85,7 +85,9 @@ def assert_left_alone(folder, library, change, fault, expected):
 @pytest.mark.parametrize(
     ("library", "name"),
     [
-        pytest.param(library, name, marks=[pytest.mark.smoke] * (name in ("_tr_loss", "advance")))
+        pytest.param(
+            library, name, marks=[pytest.mark.smoke] if name in ("_tr_loss", "advance") else []
+        )
         for library, package in _TRAINERS.items()
         for name in identifiers(package)
     ],

@@ -42,7 +42,7 @@ def test_assignments_of_three_ranks(launch):
         assert (fields["cross_rank"], fields["cross_size"]) == (0, 1)
         assert (fields["store"], fields["interfaces"]) == ("", [])
         assert all(fields[name] == first[name] for name in ("job_id", "key", "rendezvous"))
-        assert fields["listeners"] == [f"\0{first['rendezvous']}"] * (rank == 0)
+        assert fields["listeners"] == ([f"\0{first['rendezvous']}"] if rank == 0 else [])
     assert re.fullmatch(r"[0-9a-f]{16}", first["job_id"])
     assert re.fullmatch(r"[0-9a-f]{64}", first["key"])
     assert re.fullmatch(r"hora-[0-9a-f]{32}", first["rendezvous"])

@@ -142,7 +142,7 @@ def _fork_while_threads_sleep() -> int:
                 os._exit(1)
             return 0
         is_safe = _other_threads() == before
-        os.write(write_end, b"1" * is_safe)
+        os.write(write_end, b"1" if is_safe else b"")
         os.close(write_end)
         os.close(read_end)
         if is_safe:

@@ -138,15 +138,15 @@ class Hosts(Network):
         """Starts the host's sshd and waits until it listens."""
         config = self._folder / f"sshd_{name}.conf"
         variables = " ".join(f"{name}={value}" for name, value in self._environment.items())
-        config.write_text(
+        settings = (
             f"Port {SSH_PORT}\nListenAddress {address or self.address(name)}\n"
             f"HostKey {self._folder}/host_key\n"
             f"AuthorizedKeysFile {self._folder}/id.pub\nPidFile none\nUsePAM no\nStrictModes no\n"
             "PermitRootLogin prohibit-password\nPasswordAuthentication no\n"
-            # The shell's startup files could override SetEnv.
-            + f'ForceCommand env {variables} sh -c "$SSH_ORIGINAL_COMMAND"\n'
-            * bool(variables)
         )
+        if variables:  # the shell's startup files could override SetEnv
+            settings += f'ForceCommand env {variables} sh -c "$SSH_ORIGINAL_COMMAND"\n'
+        config.write_text(settings)
         Path("/run/sshd").mkdir(exist_ok=True)
         argv = self.command(name, find_tool("sshd"), "-D", "-e", "-f", str(config))
         daemon = subprocess.Popen(argv, stderr=subprocess.PIPE, text=True)

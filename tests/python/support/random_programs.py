@@ -72,7 +72,8 @@ def run_program(seed, groups, *, is_reference):
             continue
         call = Call(f"{seed} {step}", groups[index], is_reference=is_reference)
         works = [work for work in OPERATIONS[name](call) if work is not None]
-        description = f"step {step}, {'async ' * call.is_async}{name} in group {index}"
+        mode = "async " if call.is_async else ""
+        description = f"step {step}, {mode}{name} in group {index}"
         pending.append((step, description, call, works))
         while pending and local.random() < 0.35:
             finish_one()

@@ -27,11 +27,15 @@ def generate(seed, most_steps=4):
     }
     actions = []
     for _ in range(rng.randint(2, most_steps)):
-        step = [("zero_grad", rng.random() < 0.7)] * (rng.random() < 0.9)
+        zero_grad = ("zero_grad", rng.random() < 0.7)
+        step = [zero_grad] if rng.random() < 0.9 else []
         step += [("no_sync", None)] * rng.choice([0, 0, 1, 2])
         step += [("backward", None)] * rng.randint(not step[1:], options["passes"])
-        step += [("synchronize", None)] * (rng.random() < 0.3)
-        step += [("clip", rng.random() < 0.7)] * (rng.random() < 0.4)
+        if rng.random() < 0.3:
+            step.append(("synchronize", None))
+        clip = ("clip", rng.random() < 0.7)
+        if rng.random() < 0.4:
+            step.append(clip)
         for _ in range(rng.choice([0, 1, 1, 2, 3])):
             step.insert(rng.randint(0, len(step)), _unusual_action(rng))
         ending = rng.choices(["step", "skip_synchronize", "skipped step"], [8, 1, 1])[0]

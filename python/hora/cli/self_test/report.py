@@ -149,7 +149,9 @@ class Report:
                     f"rank {rank} took {seconds:.2f} s to detect the loss of rank {victim}"
                 )
         if failures:
-            failures = failures[:_MAX_ERRORS_SHOWN] + [reason] * bool(reason)
+            failures = failures[:_MAX_ERRORS_SHOWN]
+            if reason:
+                failures.append(reason)
             self.add(FAILURE_DETECTION, FAILED, "; ".join(failures))
             return
         slowest = max(seconds for seconds, _, _ in self._survivors.values())

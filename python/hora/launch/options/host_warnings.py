@@ -75,7 +75,9 @@ def _hostfile_warnings(
     """Returns a warning for each part of the list that a job on ``host_count`` hosts ignores."""
     warnings = []
     if ignored := dict.fromkeys(each for host in hosts for each in host.ignored):
-        shown = [*itertools.islice(ignored, _MAX_SHOWN), *["..."] * (len(ignored) > _MAX_SHOWN)]
+        shown = list(itertools.islice(ignored, _MAX_SHOWN))
+        if len(ignored) > _MAX_SHOWN:
+            shown.append("...")
         warnings.append(f"the list of hosts has entries without effect: {', '.join(shown)}")
     if args.slots_per_host != 1 and not args.script:
         warnings.append("--slots-per-host has no effect without --host-discovery-script")

@@ -122,7 +122,8 @@ def parse_host(
         raise UsageError(f"{location}: {name!r} is not the name or address of a host{hint}")
     ignored = [f"{key}=" for key in settings]
     ignored += [f"the column {title!r}" for title in cells if title.lower() not in _SETTINGS]
-    ignored += [f"the comment {comment!r} in {location}"] * bool(comment)
+    if comment:
+        ignored.append(f"the comment {comment!r} in {location}")
     return name, int(number), advertise, rack, tuple(ignored)
 
 

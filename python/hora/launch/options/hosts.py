@@ -147,8 +147,10 @@ class HostScript:
         for host in (_host(entry, self.slots, min_slots=0) for entry in entries):
             known = found.get(host.name, host)
             fewer, more = sorted((known.slots, host.slots))
-            smaller = (f"{host.name}:{fewer} beside {host.name}:{more}",) * (fewer < more)
-            found[host.name] = _merge(known, replace(host, ignored=host.ignored + smaller), more)
+            ignored = host.ignored
+            if fewer < more:
+                ignored += (f"{host.name}:{fewer} beside {host.name}:{more}",)
+            found[host.name] = _merge(known, replace(host, ignored=ignored), more)
         return _merge_duplicates(host for host in found.values() if host.slots)
 
 

@@ -120,7 +120,10 @@ class RankStream:
 
     def close(self) -> None:
         """Shows the unfinished line and closes the file."""
-        for line in self._lines.flush() or [Line(b"")] * bool(self._overwritten):
+        lines = self._lines.flush()
+        if not lines and self._overwritten:
+            lines = [Line(b"")]
+        for line in lines:
             self._show(line)
         for text in self._tracebacks.flush() + self._interrupts.flush():
             self._terminal.line(self._fd, self._decorate(text))

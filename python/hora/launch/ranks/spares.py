@@ -132,7 +132,10 @@ class Spare:
         changes = {name: env.get(name) for name in names}
         counts = {variable: len(descriptors) for variable, descriptors in memory_fds.items()}
         packet = json.dumps([changes, counts]).encode()
-        socket.send_fds(self._channel, [packet], [*all_fds(memory_fds), *[0] * inherit_stdin])
+        fds = list(all_fds(memory_fds))
+        if inherit_stdin:
+            fds.append(0)
+        socket.send_fds(self._channel, [packet], fds)
         protocol.send_message(self._channel, protocol.Assignment(endpoint.bootstrap_for(topology)))
         return RankProcess(setup, self._process, self._channel)
 

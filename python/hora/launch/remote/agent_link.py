@@ -138,7 +138,12 @@ class AgentLink:
         hint = hints[0] if hints else ""
         program = self._program if self._program in ("ssh", "srun") else "the agent"
         status = f"exit {code}" if code >= 0 else f"was killed by {signal_name(-code)}"
-        return f"{program} {status}" + f": {reason}" * bool(reason) + f" ({hint})" * bool(hint)
+        text = f"{program} {status}"
+        if reason:
+            text += f": {reason}"
+        if hint:
+            text += f" ({hint})"
+        return text
 
     def _on_stdout(self, data: bytes) -> None:
         try:

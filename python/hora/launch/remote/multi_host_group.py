@@ -126,7 +126,7 @@ class MultiHostGroup:
         self._advance_startup()
 
     def _connect(self, agent: AgentHost) -> None:
-        flags = [SERVERS_FLAG] * (self._spec.servers_on_host(agent.index) > 0)
+        flags = [SERVERS_FLAG] if self._spec.servers_on_host(agent.index) > 0 else []
         argv = agent_argv(agent.host, self._ssh, *flags)
         on_message = partial(self._handle_message, agent)
         try:

@@ -119,7 +119,9 @@ class Preflight:
     def errors(self) -> list[str]:
         """Returns the errors of all hosts and of the store."""
         errors = [error for agent in self._agents for error in agent.errors]
-        return errors + [self._store_error] * bool(self._store_error)
+        if self._store_error:
+            errors.append(self._store_error)
+        return errors
 
     def describe_timeout(self, agent: AgentHost) -> str:
         """Describes the stage in which a host has timed out."""

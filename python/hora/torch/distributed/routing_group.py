@@ -289,11 +289,13 @@ class _Selection:
         try:
             self._p2p.receive(message, peer, tag).wait()
         except StallError:
+            awaited = f"rank {self._spec.ranks[peer]}"
+            if tag == GPU_ROUTE_TAG:
+                awaited += " or a rank that it waits for"
             raise StallError(
-                f"timed out: rank {self._spec.ranks[peer]}"
-                f"{' or a rank that it waits for' * (tag == GPU_ROUTE_TAG)} has not started a CUDA "
-                f"operation in this group for {self._spec.timeout_s:g} s. Check that it makes the "
-                "same calls, or pass a longer timeout="
+                f"timed out: {awaited} has not started a CUDA operation in this group for "
+                f"{self._spec.timeout_s:g} s. Check that it makes the same calls, or pass a longer "
+                "timeout="
             ) from None
         return bytes(message.tolist())
 

@@ -84,7 +84,8 @@ def commands_of(start, hosts, folder, port):
             yield f"h{host}", [python, *arguments], {**job, "RANK": str(rank)}
     elif start.launcher == "horarun":
         options = ["-np", str(size), "--start-timeout", str(DEADLINE_S), *spread]
-        options += ["--replace-gloo"] * (start.api == "gloo")
+        if start.api == "gloo":
+            options.append("--replace-gloo")
         yield "h1", hosts.horarun(*options, sys.executable, *arguments), {}
     elif start.launcher == "torchrun":
         options = [f"--nproc-per-node={size}", f"--master-port={port}"]

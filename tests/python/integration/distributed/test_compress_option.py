@@ -300,7 +300,7 @@ def test_job_without_a_model_says_that_it_has_compressed_nothing(program):
 def test_variable_on_only_some_ranks_is_an_error():
     program = """
 import os, torch.distributed as dist
-os.environ["HORA_COMPRESS"] = "int8" * (os.environ["RANK"] == "1")
+os.environ["HORA_COMPRESS"] = "int8" if os.environ["RANK"] == "1" else ""
 dist.init_process_group("hora")
 dist.barrier()
 """

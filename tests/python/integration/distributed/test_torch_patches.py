@@ -121,7 +121,9 @@ if hasattr(dist, "BackendBase"):
 
 def changes_of_a_job(backend):
     """Returns the functions that differ after a DDP and an FSDP2 step on hora."""
-    done = run_program(_CHANGES, BACKEND=backend, HORA_REPLACE_GLOO="1" * (backend == "gloo"))
+    done = run_program(
+        _CHANGES, BACKEND=backend, HORA_REPLACE_GLOO="1" if backend == "gloo" else ""
+    )
     return set(done.stdout.split()) - {"excepthook"}  # init_process_group sets that
 
 

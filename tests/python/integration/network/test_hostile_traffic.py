@@ -130,7 +130,8 @@ class Job:
                 assert dotted in (own, own.replace("10.77.", "10.78.")), (
                     f"{name} listens on {dotted}"
                 )
-                found += [f"{dotted}:{int(port, 16)}"] * (dotted == own)
+                if dotted == own:
+                    found.append(f"{dotted}:{int(port, 16)}")
         return found
 
     def recorded(self) -> dict[packets.Endpoints, bytes]:

@@ -22,7 +22,8 @@ def helpers():
     found = []
     for task in Path("/proc/self/task").iterdir():
         try:
-            found += [task] * ((task / "comm").read_text() == "hora-helper\\n")
+            if (task / "comm").read_text() == "hora-helper\\n":
+                found.append(task)
         except OSError:  # the thread has exited
             pass
     return found

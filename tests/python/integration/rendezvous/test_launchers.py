@@ -81,7 +81,8 @@ class Cell:
         """The command of a rank that has RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT."""
         if self.program == "horovod":
             return [sys.executable, "-m", "hora.horovod", *self.argv[1:]]
-        return ["env", *["HORA_REPLACE_GLOO=1"] * (self.program == "ddp"), *self.argv]
+        variables = ["HORA_REPLACE_GLOO=1"] if self.program == "ddp" else []
+        return ["env", *variables, *self.argv]
 
     @property
     def for_scheduler(self) -> list[str]:
@@ -116,7 +117,8 @@ def srun(cell: Cell, *options: str) -> Commands:
 
 def mpirun(cell: Cell, family: str) -> Commands:
     options = [*network_options(family, cell.hosts), "-host", "h1:2,h2:1", "-np", "3"]
-    options += ["--bind-to", "none", "-x", "OMP_NUM_THREADS"] * (family == "openmpi")
+    if family == "openmpi":
+        options += ["--bind-to", "none", "-x", "OMP_NUM_THREADS"]
     return [("h1", [find_mpirun(family), *options, *cell.for_scheduler])]
 
 
@@ -199,7 +201,9 @@ def test_hosts_share_no_directory(hosts):
 @pytest.mark.parametrize(
     ("name", "program"),
     [
-        pytest.param(name, program, marks=[pytest.mark.slow] * (program != row.quick_program))
+        pytest.param(
+            name, program, marks=[pytest.mark.slow] if program != row.quick_program else []
+        )
         for name, row in LAUNCHERS.items()
         for program in FLAGS
     ],

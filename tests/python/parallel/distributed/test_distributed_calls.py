@@ -241,9 +241,10 @@ def test_short_forms(pg, rank, size):
     assert result(pg.reduce(full(rank), 0, ReduceOp.MAX)) == [rank or last]
     assert result(pg.allgather(zeros(size), full(rank), MINUTE)) == ranks
     assert result(pg.allgather(output_tensors=zeros(size), input_tensor=full(rank))) == ranks
-    assert result(pg.gather(zeros(size * (rank == 0)), full(rank), 0)) == ranks * (rank == 0)
+    outputs = zeros(size if rank == 0 else 0)
+    assert result(pg.gather(outputs, full(rank), 0)) == (ranks if rank == 0 else [])
     parts = [full(other) for other in ranks]
-    assert result(pg.scatter(full(-1), parts * (rank == last), root=last)) == [rank]
+    assert result(pg.scatter(full(-1), parts if rank == last else [], root=last)) == [rank]
     assert result(pg.reduce_scatter(full(-1), parts, ReduceOp.SUM, MINUTE)) == [rank * size]
     assert result(pg._reduce_scatter_base(outputTensor=full(-1), inputTensor=torch.cat(parts))) == [
         rank * size

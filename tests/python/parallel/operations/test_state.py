@@ -249,7 +249,7 @@ def test_broadcast_optimizer_state_leaves_parameters_unchanged(engine, hvd, wrap
     # The length and the JSON text, then step, exp_avg and exp_avg_sq.
     assert len(engine.calls) == 2 + 3 * has_stepped
     assert torch.equal(weight, before)
-    assert [float(state["step"]) for state in adam.state.values()] == [1.0] * has_stepped
+    assert [float(state["step"]) for state in adam.state.values()] == ([1.0] if has_stepped else [])
     if wrapped:  # Horovod scripts expect a gradient here
         assert torch.equal(weight.grad, torch.zeros(3))
     else:

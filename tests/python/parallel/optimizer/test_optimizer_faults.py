@@ -385,7 +385,7 @@ def test_horovod_methods_can_be_copied_into_another_class(hvd, is_extended):
     for actual, expected in zip(models[0].parameters(), models[1].parameters(), strict=True):
         torch.testing.assert_close(actual, expected)
     names = [name for name, _ in models[0].named_parameters()]
-    assert sorted(reduced) == sorted(names * 3 * (is_extended and hvd.size() > 1))
+    assert sorted(reduced) == sorted(names * 3 if is_extended and hvd.size() > 1 else [])
 
 
 def test_subclass_can_replace_horovods_hooks(hvd, monkeypatch):

@@ -334,7 +334,9 @@ def test_parameter_of_a_tensor_subclass_falls_back():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         hvd.DistributedOptimizer(inner, **SHARDED)
-    assert ["is a TwoTensor" in str(each.message) for each in caught] == [True] * (hvd.rank() == 0)
+    assert ["is a TwoTensor" in str(each.message) for each in caught] == (
+        [True] if hvd.rank() == 0 else []
+    )
 
 
 # --- patched and compiled steps ---

@@ -145,7 +145,9 @@ def test_gpu_report_shows_the_fallback_from_nccl_and_the_options(as_json, monkey
     monkeypatch.setattr(self_test.subprocess, "Popen", start)
     monkeypatch.setattr(self_test, "_check_installation", lambda report: None)
     flags = ["-np", "1", "--gpu-backend", "prefer-nccl", "-x", "NCCL_DEBUG=WARN"]
-    main(["test", "--gpu", *flags, *["--json"] * as_json])
+    if as_json:
+        flags.append("--json")
+    main(["test", "--gpu", *flags])
     output = capsys.readouterr().out
     if as_json:
         report = json.loads(output)

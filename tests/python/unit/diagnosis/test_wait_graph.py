@@ -193,7 +193,7 @@ def test_a_late_rank_gets_no_advice_without_evidence() -> None:
 @pytest.mark.parametrize("is_cycle", [False, True])
 def test_a_chain_of_1000_ranks_is_summarized(is_cycle: bool) -> None:
     ranks = range(1000)
-    last = group("a", ranks, *[recv(0)] * is_cycle)
+    last = group("a", ranks, recv(0)) if is_cycle else group("a", ranks)
     graph = WaitGraph(job(*(group("a", ranks, recv(rank + 1)) for rank in ranks[:-1]), last))
     hang = graph.main_hang()
     assert hang is not None

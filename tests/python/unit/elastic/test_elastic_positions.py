@@ -279,7 +279,9 @@ def warnings_of_recovery(hvd, loader, batches, **objects):
 def test_recovery_within_a_pass_warns_of_reading_ahead(hvd, batches):
     loader = hvd.DistributedDataLoader(Augmented(), read_ahead=2)
     messages = warnings_of_recovery(hvd, loader, batches, data=loader)
-    assert ["read_ahead=0" in message for message in messages] == [True] * (batches is not None)
+    assert ["read_ahead=0" in message for message in messages] == (
+        [True] if batches is not None else []
+    )
 
 
 @pytest.mark.parametrize("batches", [2, len(DATA), None])
@@ -287,7 +289,7 @@ def test_recovery_within_a_pass_warns_of_reading_ahead(hvd, batches):
 def test_recovery_within_a_pass_warns_if_the_state_has_no_position(hvd, kind, batches):
     sampler = torch.utils.data.DistributedSampler(DATA, 1, 0)
     messages = warnings_of_recovery(hvd, kind(DATA, sampler=sampler), batches, sampler=sampler)
-    expected = [True] * (batches is not None)
+    expected = [True] if batches is not None else []
     assert ["position is not in the state" in message for message in messages] == expected
 
 
@@ -319,8 +321,8 @@ def test_commit_after_a_pass_warns_if_the_script_keeps_the_iterator(hvd, ending,
             if ending != "does not commit":
                 state.commit()
     found = [item for item in caught if "saved the previous pass" in str(item.message)]
-    assert [f"commit at {__file__}" in str(item.message) for item in found] == [True] * (
-        ending == "keeps"
+    assert [f"commit at {__file__}" in str(item.message) for item in found] == (
+        [True] if ending == "keeps" else []
     )
 
 
