@@ -36,11 +36,11 @@ from hora.launch.options.horovod_variables import (
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables, nccl_variables
 from hora.membership.detect import detect
 from hora.membership.launchers.horarun import VARIABLE as HORARUN_SOCKET
+from hora.membership.offers import first_routable
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
 from hora.membership.store import LOOPBACK, split_endpoint
 from hora.membership.topology import Bootstrap, HostLayout, RankTopology
-from hora.probes.offers import first_routable
 from hora.process_sets import global_process_set
 
 _DESCRIPTION = """\

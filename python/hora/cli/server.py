@@ -12,10 +12,10 @@ from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora.cli.arguments import ArgumentParser
 from hora.errors import HoraError, core_import_message
 from hora.launch.parameter_servers.start import format_servers
+from hora.membership.offers import local_address_for, other_addresses
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import LOOPBACK, endpoint, split_endpoint
-from hora.probes.offers import local_address_for, other_addresses
 
 _DESCRIPTION = """\
 Run a parameter server for hvd.ParameterServer(). Ranks find their servers through two variables:

@@ -148,9 +148,9 @@ _OLD_PATHS = {
     "hora.core.exit_hooks": "departure",
     "hora.horovod.shims": "horovod.names",
     "hora.horovod.torch_shims": "horovod.torch_names",
-    "hora.integrations.cluster_task": "integrations.called_ranks",
     "hora.integrations.lightning_base": "integrations.launched_ranks",
     "hora.probes.cgroup": "cli.check.cgroup",
+    "hora.ray_spark.cluster_task": "integrations.called_ranks",
     "hora.core.worker_topology": "membership.processes place starters.ancestors",
 }  # fmt: skip
 

@@ -51,10 +51,10 @@ from hora.launch.remote.ssh import wait_for_hosts
 from hora.launch.supervisor.adoption import adopt, open_adoption_socket
 from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership.detect import ELASTIC_TIMEOUT
+from hora.membership.offers import export_network_settings
 from hora.membership.restarts import restart_variables
 from hora.membership.store import needs_store
 from hora.membership.topology import HostLayout
-from hora.probes.offers import export_network_settings
 from hora.version import __version__
 
 EXIT_USAGE = 2

@@ -20,9 +20,9 @@ from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.worker_group import WorkerGroupListener
 from hora.membership import native
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
+from hora.membership.offers import local_address_for, offer_of_name
 from hora.membership.secret_file import read_secret
 from hora.membership.store import LOOPBACK, configured_interfaces, needs_store, start_store
-from hora.probes.offers import local_address_for, offer_of_name
 
 
 class SingleHostGroup(LocalRanks):

@@ -10,12 +10,12 @@ from typing import Any
 
 import ray
 
-from hora.integrations.cluster_task import ClusterTask
-from hora.integrations.elastic_driver import ElasticDriver, WorkerLostError
-from hora.integrations.elastic_rank import ElasticRank
 from hora.launch.options.job_spec import ElasticSpec
 from hora.ray.job_spec import ActorSpec
 from hora.ray.resources import logger, wait_for_resources
+from hora.ray_spark.cluster_task import ClusterTask
+from hora.ray_spark.elastic_driver import ElasticDriver, WorkerLostError
+from hora.ray_spark.elastic_rank import ElasticRank
 
 _CONCURRENCY_GROUPS = {"receive": 1, "send": 1}  # threads in addition to the one for ``call``
 _NODE_SHARE = 0.001  # the amount of a node's resource that pins an actor to that node

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import Self
 
 from hora.errors import UsageError
-from hora.integrations.cluster_task import job_variables
 from hora.launch.options.job_spec import ElasticSpec
 from hora.ray.discovery import RayHostDiscovery
 from hora.ray.job_spec import ActorSpec, Settings
 from hora.ray.ray_logger import logging_to
+from hora.ray_spark.cluster_task import job_variables
 
 if TYPE_CHECKING:  # The groups import Ray, which must not be needed to import this module.
     from hora.ray.elastic_group import ElasticGroup

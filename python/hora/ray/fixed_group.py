@@ -15,16 +15,16 @@ from ray.util.placement_group import (
 )
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from hora.integrations.cluster_task import (
+from hora.membership.launcher_protocol import new_job_key
+from hora.membership.root_cause import classify_error, root_cause
+from hora.ray.job_spec import ActorSpec
+from hora.ray.resources import wait_for_resources
+from hora.ray_spark.cluster_task import (
     RendezvousHost,
     assign_ranks_by_host,
     call_or_abort,
     rank_session,
 )
-from hora.membership.launcher_protocol import new_job_key
-from hora.membership.root_cause import classify_error, root_cause
-from hora.ray.job_spec import ActorSpec
-from hora.ray.resources import wait_for_resources
 
 
 class _RankActor:

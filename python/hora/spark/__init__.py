@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TextIO
 
 from hora.errors import UsageError
-from hora.integrations.cluster_task import ClusterTask, job_variables
 from hora.launch.options.job_spec import ElasticSpec
+from hora.ray_spark.cluster_task import ClusterTask, job_variables
 from hora.spark.barrier_job import run_barrier_job
 from hora.spark.elastic_job import run_elastic_job
 from hora.spark.ordinary_job import run_ordinary_job

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from hora.errors import WaitTimeoutError
-from hora.integrations.cluster_task import (
+from hora.ray_spark.cluster_task import (
     ClusterTask,
     RendezvousHost,
     assign_ranks_by_host,

@@ -20,10 +20,10 @@ from typing import Any
 
 from hora._internal import pickling
 from hora.errors import HoraError
-from hora.integrations.cluster_task import ClusterTask, job_environment
-from hora.integrations.elastic_driver import ElasticDriver, WorkerLostError
-from hora.integrations.elastic_rank import ElasticRank
 from hora.launch.options.job_spec import ElasticSpec
+from hora.ray_spark.cluster_task import ClusterTask, job_environment
+from hora.ray_spark.elastic_driver import ElasticDriver, WorkerLostError
+from hora.ray_spark.elastic_rank import ElasticRank
 from hora.spark.background_job import BackgroundJob
 from hora.spark.barrier_job import start_timeout_error
 from hora.spark.driver_link import Link, LinkServer

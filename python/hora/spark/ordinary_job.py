@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from hora.errors import HoraError, PeerFailedError
-from hora.integrations.cluster_task import ClusterTask, assign_ranks_by_host, job_environment
+from hora.ray_spark.cluster_task import ClusterTask, assign_ranks_by_host, job_environment
 from hora.spark.background_job import BackgroundJob
 from hora.spark.barrier_job import call_as_rank, in_rank_order, start_timeout_error
 from hora.spark.driver_link import Link, LinkServer

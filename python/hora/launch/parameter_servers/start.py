@@ -11,10 +11,10 @@ from hora._internal.ports import port_range, reserve_port
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
 from hora.launch.parameter_servers.monitor import ServerMonitor
 from hora.membership.launcher_protocol import new_job_key
+from hora.membership.offers import local_address_for, offer_of, offer_of_name, server_address
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
 from hora.membership.store import DEFAULT_ROUTE_TARGET, LOOPBACK, endpoint
-from hora.probes.offers import local_address_for, offer_of, offer_of_name, server_address
 
 SERVERS = "HORA_SERVERS"
 _SERVER_PORT_OFFSET = 2  # the store's port and MASTER_PORT precede the servers' ports

@@ -49,12 +49,12 @@ from hora.membership import launcher_protocol as protocol
 from hora.membership import native
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
+from hora.membership.offers import export_network_settings, first_routable
 from hora.membership.restarts import allows_restarts
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import write_secret_to_memfd
 from hora.membership.store import split_endpoint, start_store
 from hora.membership.topology import HostLayout
-from hora.probes.offers import export_network_settings, first_routable
 from hora.version import __version__
 
 _STDIN = 0

@@ -52,7 +52,7 @@ class AgentHost:
         self.survivors = ""  # the processes that the agent could not kill
         self.identity = ""  # equal for two names of the same host
         self.address = ""  # the address that ssh reached
-        # The next four are offers; see hora.probes.offers.
+        # The next four are offers; see hora.membership.offers.
         self.master = ""  # reserved for MASTER_PORT
         self.servers: list[str] = []  # reserved for parameter servers
         self.probe_address = ""  # where the agent answers connectivity probes

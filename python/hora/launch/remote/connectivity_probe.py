@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from hora._internal.running_clock import RunningClock
+from hora.membership.offers import candidates
 from hora.membership.store import split_endpoint
-from hora.probes.offers import candidates
 
 _RETRY_INTERVAL_S = 1.0
 

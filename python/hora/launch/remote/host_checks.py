@@ -13,8 +13,8 @@ from typing import Any
 from hora._internal.ports import reserve_port
 from hora.errors import HoraError
 from hora.launch.options.host_warnings import rack_in_list
+from hora.membership.offers import Listeners, candidates, offer_of, reach
 from hora.membership.store import LOOPBACK, RACKS, choose_address, endpoint, split_endpoint
-from hora.probes.offers import Listeners, candidates, offer_of, reach
 
 
 @dataclass

@@ -21,6 +21,7 @@ from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_protocol import HeartbeatTimeouts
 from hora.membership import native
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
+from hora.membership.offers import Listeners, server_address
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
@@ -32,7 +33,6 @@ from hora.membership.store import (
     split_endpoint,
     start_store,
 )
-from hora.probes.offers import Listeners, server_address
 from hora.version import __version__
 
 _CHECK_MARGIN_S = 5.0  # lets an agent report that its own connection has timed out

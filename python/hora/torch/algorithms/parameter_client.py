@@ -16,10 +16,10 @@ from hora import _core
 from hora.config.env_vars import get_seconds
 from hora.errors import ErrorReason, HoraError, ResourceError, UsageError
 from hora.membership import detect
+from hora.membership.offers import candidates, offer_of_name, reach
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import split_endpoint
-from hora.probes.offers import candidates, offer_of_name, reach
 from hora.process_sets import ProcessSet, id_of, rank_in_set
 from hora.torch.algorithms.server_update_rules import ADD_RULE, Rule
 from hora.torch.algorithms.tensor_values import real_view

@@ -213,7 +213,7 @@ def test_all_modules_import_and_shadow_an_installed_horovod(folder: Path) -> Non
 
 def test_ray_and_spark_ranks_shadow_an_installed_horovod(folder: Path) -> None:
     (folder / "task.py").write_text(
-        "from hora.integrations.cluster_task import job_environment\n"
+        "from hora.ray_spark.cluster_task import job_environment\n"
         "with job_environment({}):\n"
         "    import horovod\n"
     )
@@ -225,7 +225,7 @@ def test_worker_unpickles_a_function_whose_module_imports_horovod(folder: Path) 
     (folder / "user.py").write_text("import horovod\ndef train(): return horovod.__version__\n")
     (folder / "driver.py").write_text(
         "import pickle, user\n"
-        "from hora.integrations.cluster_task import ClusterTask\n"
+        "from hora.ray_spark.cluster_task import ClusterTask\n"
         "with open('task', 'wb') as file:\n"
         "    pickle.dump(ClusterTask.create(user.train, (), {}, 1), file)\n"
     )

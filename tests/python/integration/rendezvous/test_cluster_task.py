@@ -13,16 +13,16 @@ import pytest
 from hora.core.ops import SequenceCounter, save_sequence_counters
 from hora.elastic.stages.replay import stages
 from hora.errors import ErrorReason, PeerFailedError, StallError, UsageError, WaitTimeoutError
-from hora.integrations.cluster_task import (
+from hora.launch.options.job_spec import ElasticSpec
+from hora.membership.detect import detect
+from hora.membership.root_cause import classify_error, root_cause
+from hora.ray_spark.cluster_task import (
     ClusterTask,
     RendezvousHost,
     assign_ranks_by_host,
     job_environment,
 )
-from hora.integrations.elastic_driver import ElasticDriver
-from hora.launch.options.job_spec import ElasticSpec
-from hora.membership.detect import detect
-from hora.membership.root_cause import classify_error, root_cause
+from hora.ray_spark.elastic_driver import ElasticDriver
 from launcher_variables import check_variables
 
 HOSTS = ["127.0.0.1"] * 2

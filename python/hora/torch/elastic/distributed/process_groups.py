@@ -36,10 +36,10 @@ from hora.errors import (
     UsageError,
 )
 from hora.membership import detect, launcher_protocol
+from hora.membership.offers import Listeners, first_routable, reach
 from hora.membership.root_cause import unwrap_error
 from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap
-from hora.probes.offers import Listeners, first_routable, reach
 from hora.torch.distributed import factory
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.elastic.distributed import ddp, ddp_state, fsdp

@@ -23,11 +23,11 @@ from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
 from hora.membership.launchers.cluster_task import encode_endpoint
+from hora.membership.offers import server_address
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
 from hora.membership.store import INTERFACES, start_store
 from hora.membership.topology import HostLayout
-from hora.probes.offers import server_address
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,6 @@ from functools import partial
 from typing import Any, Protocol
 
 from hora.errors import HoraError
-from hora.integrations.cluster_task import ClusterTask, assign_ranks_by_host
-from hora.integrations.elastic_rank import Exited, generation_key
 from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.generations import Generation
 from hora.launch.options.job_spec import ElasticSpec
@@ -33,6 +31,8 @@ from hora.membership import launcher_protocol as protocol
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
 from hora.membership.root_cause import classify_error, root_cause
 from hora.membership.topology import HostLayout, RankTopology
+from hora.ray_spark.cluster_task import ClusterTask, assign_ranks_by_host
+from hora.ray_spark.elastic_rank import Exited, generation_key
 
 _ROOT_CAUSE_TIMEOUT_S = 5.0
 _DISCOVERY_INTERVAL_S = 1.0

@@ -10,7 +10,6 @@ from typing import Any
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora._internal.ports import reserve_port
-from hora.integrations.cluster_task import ClusterTask, call_or_abort, job_environment
 from hora.membership import launcher_protocol as protocol
 from hora.membership import native
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -19,6 +18,7 @@ from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
 from hora.membership.store import choose_address, configured_interfaces, start_store
 from hora.membership.topology import HostLayout, RankTopology
+from hora.ray_spark.cluster_task import ClusterTask, call_or_abort, job_environment
 
 _DEFAULT_ELASTIC_TIMEOUT_S = "600"
 
