@@ -126,6 +126,11 @@ class Collectives:
             with contextlib.suppress(NotInitializedError):  # this rank has left the group
                 _core.set_group_labels(self.number, name, desc)
 
+    @property
+    def last_error(self) -> Exception | None:
+        """The last error of a future. PyTorch's C++ code reraises it as a plain RuntimeError."""
+        return self._completions.last_error
+
     # --- Backend interface -----------------------------------------------------------------------
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import queue
 import threading
 import time
@@ -295,6 +296,7 @@ class CompletionThread:
         """Without ``is_ordered`` each work gets a thread, so that none delays another."""
         self.gloo_size = gloo_size  # the size of a group whose futures have the values of Gloo's
         self.prefers_inline = prefers_inline  # communication cannot overlap with computation
+        self.last_error: Exception | None = None  # the last error that was set on a future
         self._is_ordered = is_ordered
         self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -352,6 +354,8 @@ class CompletionThread:
                 work._wait(None)
             except Exception as error:
                 work._notify()
+                # The copy has no traceback, whose frames would keep tensors and the group alive.
+                self.last_error = copy.copy(error) if isinstance(error, HoraError) else error
                 record_wrapped_error(error)
                 if (promise := self._promises.pop(id(work), None)) is not None:
                     promise.set_exception(error)

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora.codecs import TopK
-from hora.errors import UsageError
+from hora.errors import MismatchError, UsageError
 from hora.torch.distributed import compress_gradients
 from hora.torch.distributed.collectives import backend_of
 from torch import nn
@@ -61,6 +61,17 @@ def test_a_callback_may_wait_for_another_future(hvd):
         return add_up(torch.ones(1)).then(lambda done: add_up(done.value()[0]).wait()[0])
 
     assert first_on_rank_0(hvd, twice).wait() == hvd.size() ** 2
+
+
+def test_last_error_is_the_error_of_the_last_failed_future(hvd):
+    group = dist.new_group()
+    assert backend_of(group).last_error is None
+    future = dist.all_reduce(torch.ones(1 + hvd.rank()), group=group, async_op=True).get_future()
+    with pytest.raises(RuntimeError, match="ranks disagree on shape"):
+        future.wait()
+    assert isinstance(backend_of(group).last_error, MismatchError)
+    assert "ranks disagree on shape" in str(backend_of(group).last_error)
+    dist.destroy_process_group(group)
 
 
 def test_a_future_in_inference_mode(hvd):
