@@ -46,7 +46,7 @@ REFERENCE_PYTHON ?=
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
 .PHONY: help help-all run setup build install install-newest-torch install-ecosystem-ci test-quick test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
-  bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm release bench bench-codecs \
+  bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm record-api release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
 MAIN_TARGETS := run install test-quick test test-all check lint format docs clean
@@ -266,7 +266,10 @@ wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (insta
 	tools/gather_arm_packages.sh
 	tools/make_wheels.sh aarch64 "$(VENV)" "$(TORCH)" $(PYTHONS)
 
-release: $(RUN_SETUP) ## Build, check and test the source archive and the wheels, in dist/VERSION; uploads nothing
+record-api: $(SETUP) ## Add the public names of a new release to public_api.txt
+	$(BIN)/python tools/public_api.py record
+
+release: $(SETUP) ## Build, check and test the source archive and the wheels, in dist/VERSION; uploads nothing
 	HORA_CUDA=$(HORA_CUDA) tools/make_release.sh "$(VENV)" "$(TORCH)" $(PYTHONS)
 
 bench: $(INSTALL) install-newest-torch ## Measure and publish every table on the newest PyTorch (an hour); GOALS="C1 H3" selects some

@@ -40,6 +40,7 @@ release=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' python/hora/version.py)
 [ "${HORA_CUDA:-}" = OFF ] || HORA_CUDA=REQUIRED
 grep -qF "## $release (" CHANGELOG.md || fail "CHANGELOG.md has no heading '## $release (DATE)'. Add it"
 git diff --quiet HEAD || fail "the checkout has uncommitted changes. Commit them first"
+"$venv/bin/python" tools/public_api.py check || fail "the record of the public API is stale"
 pythons=$(find_pythons "${@:3}")
 
 rm -rf "$staging" "dist/$release"
@@ -73,3 +74,4 @@ mv "$staging/packages" "dist/$release"
 rm -rf "$staging"
 echo "release: ready, and not uploaded:"
 sha256sum "dist/$release"/*
+echo "release: tag this commit with: git tag -a v$release -m 'hora $release'"

@@ -17,14 +17,23 @@ HOROVOD_GROUP = "Horovod's options"
 
 
 def page() -> str:
-    """Returns the text of the page. The parsers need no built engine, so a mock replaces it."""
-    with mock.patch.dict(sys.modules, {"hora._core": mock.MagicMock()}):
-        names = importlib.import_module("hora.cli.main")._COMMANDS
-        commands = [each for name in names for each in NESTED_COMMANDS.get(name, [name])]
-        return "\n\n".join(part for each in commands for part in _command(each) if part)
+    """Returns the text of the page."""
+    with mock_engine():
+        return "\n\n".join(part for each in commands() for part in _command(each) if part)
 
 
-def _parser(command: str) -> argparse.ArgumentParser:
+def mock_engine() -> contextlib.AbstractContextManager[object]:
+    """Replaces the engine with a mock, so that the parsers can be imported without a build."""
+    return mock.patch.dict(sys.modules, {"hora._core": mock.MagicMock()})
+
+
+def commands() -> list[str]:
+    """Returns the commands of `hora`, such as "run" and "timeline merge"."""
+    names = importlib.import_module("hora.cli.main")._COMMANDS
+    return [each for name in names for each in NESTED_COMMANDS.get(name, [name])]
+
+
+def parser_of(command: str) -> argparse.ArgumentParser:
     """Returns the parser that `hora COMMAND --help` prints."""
     with (
         mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help,
@@ -36,7 +45,7 @@ def _parser(command: str) -> argparse.ArgumentParser:
 
 def _command(command: str) -> Iterator[str]:
     # format_help() is not used, because its output depends on Python's version and the terminal.
-    parser = _parser(command)
+    parser = parser_of(command)
     yield "## `horarun`, `hora run`" if command == "run" else f"## `hora {command}`"
     if parser.usage:
         yield f"```text\n{parser.usage % {'prog': parser.prog}}\n```"

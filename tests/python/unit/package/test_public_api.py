@@ -1,16 +1,58 @@
-"""Everything that the last release offered, as listed in public_api.txt, still exists."""
+"""Everything that a release has offered, as listed in public_api.txt, still exists."""
 
+import functools
 import importlib
+import inspect
+import re
+import sys
 from collections import defaultdict
 from pathlib import Path
 
-import public_api
 import pytest
+from hora.compat.module_aliases import MOVED
 
-RELEASE = defaultdict(list)
-for line in Path(public_api.__file__).with_suffix(".txt").read_text().splitlines():
+ROOT = Path(__file__).resolve().parents[4]
+sys.path.insert(0, str(ROOT / "tools"))
+pytest.importorskip("griffe", reason="griffelib needs Python 3.11")
+
+import public_api  # noqa: E402
+
+RELEASED = defaultdict(list)
+for line in public_api.RECORD.read_text().splitlines():
     *key, entry = line.split()
-    RELEASE[" ".join(key)].append(entry)
+    RELEASED[" ".join(key)].append(entry)
+
+
+@pytest.fixture(scope="module")
+def package():
+    return public_api.load_package(ROOT)
+
+
+def missing_framework(module):
+    """Imports `module`. Returns the third-party package that it needs and lacks, or None."""
+    try:
+        importlib.import_module(module)
+    except ImportError as error:
+        name = (error.name or getattr(error.__cause__, "name", None) or "hora").split(".")[0]
+        if name == "hora":
+            raise
+        return name
+    return None
+
+
+def imported_api(module, name):
+    """Returns {name: parameters} if the imported module has the dotted `name`, and else {}."""
+    try:
+        value = functools.reduce(getattr, name.split("."), importlib.import_module(module))
+    except AttributeError:
+        return {}
+    if not inspect.isfunction(value):
+        return {name: None}
+    plain = [
+        each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else 0)
+        for each in inspect.signature(value).parameters.values()
+    ]
+    return {name: re.findall(r"[\w*]+=?", str(inspect.Signature(plain)).replace("=0", "="))}
 
 
 def accepts_old_calls(old, new):
@@ -26,17 +68,20 @@ def accepts_old_calls(old, new):
     return keeps_order and keeps_names and adds_only_optional
 
 
-@pytest.mark.parametrize("module", RELEASE["module"])
-def test_module_keeps_its_names_and_parameters(module):
-    framework = public_api.missing_framework(module)
-    current = public_api.module_api(module)
+@pytest.mark.parametrize("module", RELEASED["module"])
+def test_module_keeps_its_names_and_parameters(package, module):
+    framework = missing_framework(module)
+    source = public_api.find_module(package, MOVED.get(module, module))
+    current = {}
+    for name in {re.match(r"\w+", entry)[0] for entry in RELEASED[f"name {module}"]}:
+        # The source also has the names that only a type checker sees.
+        if name in source.members and (framework or imported_api(module, name)):
+            current |= public_api.describe(name, source[name])
     broken = []
-    for entry in RELEASE[f"name {module}"]:
+    for entry in RELEASED[f"name {module}"]:
         name, is_function, parameters = entry.rstrip(")").partition("(")
-        if name not in current and not framework:  # It may be importable, but not in __all__.
-            top = name.split(".")[0]
-            if hasattr(imported := importlib.import_module(module), top):
-                current |= public_api.object_api(top, getattr(imported, top))
+        if current.get(name) is None and not framework:  # It may be created at import time.
+            current |= imported_api(module, name)
         if name not in current:
             broken.append(f"{name} is missing")
         elif is_function and current[name] is not None:
@@ -48,20 +93,51 @@ def test_module_keeps_its_names_and_parameters(module):
         pytest.skip(f"{framework} is not installed; only the source of {module} was checked")
 
 
-@pytest.mark.parametrize("command", public_api.COMMANDS)
-def test_command_keeps_its_flags(command):
-    released = set(RELEASE[f"flag {command.replace(' ', '/')}"])
+@pytest.mark.parametrize(
+    ("kind", "entries"),
+    [("flag", public_api.flag_entries), ("variable", public_api.variable_entries)],
+)
+def test_flags_and_variables_still_exist(kind, entries):
+    released = {
+        line for line in public_api.RECORD.read_text().splitlines() if line.startswith(kind)
+    }
     assert released
-    assert released - public_api.command_flags(command) == set()
+    assert released - set(entries()) == set()
 
 
-def test_variables_are_still_known():
-    assert set(RELEASE["variable"]) - public_api.variables() == set()
+def test_module_aliases_still_import():
+    for alias in RELEASED["alias"]:
+        if missing_framework(alias):
+            assert alias in MOVED
 
 
-@pytest.mark.parametrize("alias", RELEASE["alias"])
-def test_module_alias_still_imports(alias):
-    assert public_api.missing_framework(alias) is None
+def test_record_has_every_release_of_the_changelog():
+    releases = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert RELEASED["release"] == releases[::-1], "run: make record-api"
+
+
+def test_public_modules_come_from_the_manual_and_the_package(package):
+    modules = {module.path for module in public_api.public_modules(ROOT, package)}
+    assert "hora.ray.ray_logger" in modules  # The reference shows one of its functions.
+    assert "hora.recovery.transformers" in modules  # The manual imports it.
+    assert "hora.codecs" in modules  # The docstring of hora names it.
+    assert "hora.tensorflow.keras.elastic" in modules  # A public module exports it.
+    assert "hora.config.env_vars" not in modules  # Only a comment of the manual names it.
+
+
+def test_stale_record_is_rejected_until_it_has_the_new_entries(tmp_path, capsys):
+    record = tmp_path / "record.txt"
+    old = ["release 1.0.0", "flag run --kept", "flag run --removed"]
+    record.write_text("\n".join(old) + "\n")
+    entries = ["release 1.1.0", "flag run --kept", "flag run --new"]
+
+    assert public_api.update(record, entries, check=True) == 1
+    assert capsys.readouterr().out.startswith("release 1.1.0\nflag run --new\n")
+    assert record.read_text().splitlines() == old
+
+    assert public_api.update(record, entries, check=False) == 0
+    assert record.read_text().splitlines() == [*old, "release 1.1.0", "flag run --new"]
+    assert public_api.update(record, entries, check=True) == 0
 
 
 @pytest.mark.parametrize(
