@@ -1,6 +1,6 @@
-# `pre-commit install` runs these hooks before each commit; `make check lint` runs the same tools on
-# the whole tree. The tools come from the virtual environment (make setup), in the versions that
-# pyproject.toml specifies. shellcheck comes from the system.
+# `pre-commit install` runs these hooks on the changed files before each commit; `make check lint`
+# runs the same tools on the whole tree. The tools come from the virtual environment (make setup),
+# in the versions that pyproject.toml specifies. shellcheck comes from the system.
 repos:
   - repo: local
     hooks:
@@ -35,10 +35,10 @@ repos:
         name: check layers
         entry: python tools/check_layers.py
         language: system
-        files: ^(csrc|python)/
-        pass_filenames: false
+        files: ^(csrc/|include/|python/|tools/|\.importlinter$)
+        require_serial: true
       - id: check-tidy
         name: check sizes, names and conventions
         entry: python tools/check_tidy.py
         language: system
-        pass_filenames: false
+        require_serial: true

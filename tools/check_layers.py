@@ -8,7 +8,7 @@ headers to certain folders. import-linter checks the Python imports against .imp
 python_imports.py the calls of import_module and the cycles between files, and
 torch_private_names.py the uses of PyTorch's private names.
 
-Usage: tools/check_layers.py [ROOT]
+Usage: tools/check_layers.py [FILE...]   (checks these files and their cycles; default: all files)
 """
 
 import os
@@ -19,11 +19,21 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from python_imports import check_python_imports
-from source_tree import Problem, SourceFile, read_tree, run_check
-from torch_private_names import check_private_names
+from source_tree import Changed, Problem, SourceFile, read_tree, run_check, select
+from torch_private_names import LIST, TRAINER_LIST, check_private_names
 
 CONTRACTS = Path(".importlinter")
 TABLE = Path("csrc/hora/CMakeLists.txt")
+# A change to one of these files concerns all files.
+RULE_FILES = {
+    CONTRACTS,
+    TABLE,
+    LIST,
+    TRAINER_LIST,
+    Path("tools/check_layers.py"),
+    Path("tools/python_imports.py"),
+    Path("tools/torch_private_names.py"),
+}
 TABLE_LINE = re.compile(
     r"^hora_(?:library|python_module|torch_module)\((?:_\w+\s+)?(\w+)(?:\s+DEPENDS([\w\s]*))?\)"
 )
@@ -154,22 +164,25 @@ def check_imports(root: Path) -> Iterator[Problem]:
             yield Problem(CONTRACTS, 1, f"import-linter failed:\n{result.stdout}")
 
 
-def check(root: Path) -> tuple[int, list[Problem]]:
-    """Checks csrc/hora and python/hora. Returns the number of files and the problems."""
+def check(root: Path, changed: Changed = None) -> tuple[int, list[Problem]]:
+    """Checks csrc/hora and python/hora. Returns the number of checked files and the problems."""
+    if changed and changed & RULE_FILES:
+        changed = None
     table, problems = read_table(root)
     files = read_tree(root)
     core = [f for f in files if f.path.is_relative_to("csrc/hora")]
-    for source in core:
+    for source in select(core, changed):
         problems += check_file(source, table)
     problems += check_cycles(core)
-    for source in files:
+    for source in select(files, changed):
         if source.path.is_relative_to("include"):
             problems += check_public_header(source)
     package = [f for f in files if f.path.is_relative_to("python/hora")]
-    problems += check_imports(root)
-    problems += check_python_imports(root / CONTRACTS, package)
-    problems += check_private_names(root, package)
-    return len(core) + len(package), problems
+    if changed is None or select(package, changed):
+        problems += check_imports(root)
+        problems += check_python_imports(root / CONTRACTS, package, changed)
+        problems += check_private_names(root, package, changed)
+    return len(select(core + package, changed)), problems
 
 
 if __name__ == "__main__":

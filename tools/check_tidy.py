@@ -4,7 +4,7 @@
 Each rule is a function that yields the problems of one file or of the whole tree. The C++ rules use
 text heuristics, not a parser.
 
-Usage: tools/check_tidy.py [ROOT]
+Usage: tools/check_tidy.py [FILE...]   (the rules for one file apply to these files; default: all)
 """
 
 import ast
@@ -15,7 +15,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from page_references import check_links
-from source_tree import Problem, SourceFile, read_tree, run_check
+from source_tree import Changed, Problem, SourceFile, read_tree, run_check, select
 
 MAX_COLUMNS = 100
 MAX_FUNCTION_LINES = 70
@@ -259,17 +259,20 @@ def folder_lists(root: Path) -> Iterator[Problem]:
                 yield Problem(Path(page), 1, f"csrc/hora/{folder} is not listed")
 
 
-def check(root: Path) -> tuple[int, list[Problem]]:
-    """Applies every rule to `root`. Returns the number of files and the problems."""
+def check(root: Path, changed: Changed = None) -> tuple[int, list[Problem]]:
+    """Applies every rule to `root`. Returns the number of checked files and the problems."""
+    if changed and Path("tools/check_tidy.py") in changed:
+        changed = None  # A new rule concerns all files.
     sources = read_tree(root)
-    problems = [p for source in sources for rule in FILE_RULES for p in rule(source)]
+    selected = select(sources, changed)
+    problems = [p for source in selected for rule in FILE_RULES for p in rule(source)]
     problems += dead_headers(sources)
     problems += untested_sources(root, sources)
-    problems += confined_inspection(root, sources)
+    problems += confined_inspection(root, selected)
     problems += readme_size(root)
     problems += folder_lists(root)
     problems += check_links(root)
-    return len(sources), problems
+    return len(selected), problems
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
-from source_tree import Problem, SourceFile
+from source_tree import Changed, Problem, SourceFile, select
 
 # The patches load during `import torch`, and import the engine only when a group needs it.
 UPWARD_IMPORTS = {
@@ -24,22 +24,34 @@ UPWARD_IMPORTS = {
 }
 
 
-def check_python_imports(contracts: Path, files: list[SourceFile]) -> Iterator[Problem]:
-    """Yields the calls of import_module that go upward, and the imports of one cycle."""
+def check_python_imports(
+    contracts: Path, files: list[SourceFile], changed: Changed = None
+) -> Iterator[Problem]:
+    """Yields the calls of import_module that go upward, and the imports of one cycle.
+
+    It reads the changed files and everything that they import, which includes any new cycle.
+    """
     sources = {_module_name(file.path): file for file in files if not file.is_cpp}
     config = configparser.ConfigParser()
     config.read(contracts)
-    graph: dict[str, dict[str, int]] = {name: {} for name in sources}
-    for name, source in sources.items():
+    graph: dict[str, dict[str, int]] = {}
+    pending = [_module_name(file.path) for file in select(list(sources.values()), changed)]
+    while pending:
+        name = pending.pop()
+        if name in graph:
+            continue
+        graph[name] = {}
+        source = sources[name]
         for line, candidates, is_call in _imports(ast.parse(source.text)):
             other = next((each for each in candidates if each in sources), name)
             if other == name:
                 continue
             graph[name].setdefault(other, line)
+            pending.append(other)
             if is_call and (name, other) not in UPWARD_IMPORTS and _is_upward(config, name, other):
                 yield source.problem(line, f"{name} imports {other}, which is not in a lower layer")
     for name, other in sorted(UPWARD_IMPORTS):
-        if name in sources and other not in graph[name]:
+        if name in graph and other not in graph[name]:
             yield sources[name].problem(1, f"UPWARD_IMPORTS lists {other}, which is not imported")
     try:
         graphlib.TopologicalSorter(graph).prepare()

@@ -11,6 +11,9 @@ FOLDERS = ("include", "csrc", "python", "tests", "tools", "benchmarks", "example
 SUFFIXES = (".h", ".cc", ".cu", ".py", ".pyi")
 SKIPPED = {"third_party", "__pycache__", "build", "results"}
 
+# The files to check, relative to the repository root. None means all files.
+Changed = set[Path] | None
+
 INCLUDE = re.compile(r'^\s*#\s*include\s*[<"]([^>"]+)[>"]')
 CPP_COMMENT_OR_LITERAL = re.compile(
     r"//[^\n]*"
@@ -95,13 +98,23 @@ def read_tree(root: Path) -> list[SourceFile]:
     return found
 
 
-def run_check(name: str, check: Callable[[Path], tuple[int, Iterable[Problem]]]) -> int:
-    """Runs `check` on the root in argv (default: this project) and returns the exit status.
+def select(files: list[SourceFile], changed: Changed) -> list[SourceFile]:
+    """Returns those of `files` that have changed."""
+    return [file for file in files if changed is None or file.path in changed]
 
-    `check` returns the number of files that it read and the problems, which are printed.
+
+def run_check(name: str, check: Callable[[Path, Changed], tuple[int, Iterable[Problem]]]) -> int:
+    """Runs `check` on the files in argv (default: the whole project) and returns the exit status.
+
+    `check` returns the number of files that it checked and the problems, which are printed.
     """
-    root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).resolve().parent.parent
-    file_count, found = check(root)
+    root = Path(__file__).resolve().parent.parent
+    paths = [Path(argument).resolve() for argument in sys.argv[1:]]
+    for path in paths:
+        if not (path.is_file() and path.is_relative_to(root)):
+            print(f"{name}: {path} is not a file in {root}. Pass files, or no argument for all")
+            return 2
+    file_count, found = check(root, {path.relative_to(root) for path in paths} or None)
     problems = sorted(found)
     for problem in problems:
         print(problem)

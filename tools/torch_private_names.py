@@ -6,12 +6,13 @@ so its private attribute needs an entry with the same last component, unless hor
 """
 
 import ast
+import functools
 import re
 import runpy
 from collections.abc import Iterator
 from pathlib import Path
 
-from source_tree import Problem, SourceFile
+from source_tree import Changed, Problem, SourceFile, select
 
 LIST = Path("python/hora/torch_patches/private_names.py")
 TRAINER_LIST = Path("python/hora/_internal/framework_support.py")
@@ -31,19 +32,28 @@ _FSSPEC = {"_strip_protocol"}  # documented, despite its underscore
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 
 
-def check_private_names(root: Path, files: list[SourceFile]) -> Iterator[Problem]:
+def check_private_names(
+    root: Path, files: list[SourceFile], changed: Changed = None
+) -> Iterator[Problem]:
     """Yields the private names that the list lacks, and the entries that no source mentions."""
     if not (root / LIST).exists():
         return
     namespace = runpy.run_path(str(root / LIST))
     listed = [name.replace("()", "") for name in namespace["names_of"](*namespace["NAMES"])]
     sources = [source for source in files if source.path not in (LIST, TRAINER_LIST)]
-    trees = [ast.parse(source.text) for source in sources]
-    known = {name for tree in trees for name in _definitions(tree)} | _STANDARD_LIBRARY | _FSSPEC
+    known = _STANDARD_LIBRARY | _FSSPEC
     known |= {name.rpartition(".")[2] for name in listed}
     trainer_names = _trainer_names(root)
     known |= trainer_names
-    for source, tree in zip(sources, trees, strict=True):
+
+    @functools.cache
+    def is_known(name: str) -> bool:
+        return name in known or any(
+            name in each.text and name in _defined_names(each.text) for each in sources
+        )
+
+    for source in select(sources, changed):
+        tree = ast.parse(source.text)
         if source.path.parent == _RECOVERY and re.match("lightning|transformers", source.path.name):
             yield from _check_trainer_source(source, tree, trainer_names)
         aliases = _aliases(tree)
@@ -51,7 +61,7 @@ def check_private_names(root: Path, files: list[SourceFile]) -> Iterator[Problem
         missing = {
             name: line
             for line, name in _private_uses(tree, aliases)
-            if (not _is_listed(name, listed) if "." in name else uses_torch and name not in known)
+            if (not _is_listed(name, listed) if "." in name else uses_torch and not is_known(name))
         }
         for name, line in missing.items():
             yield source.problem(line, f"{name} is private to PyTorch; add it to {LIST}")
@@ -92,6 +102,11 @@ def _is_listed(path: str, listed: list[str]) -> bool:
 
 def _is_private(path: str) -> bool:
     return any(_PRIVATE.fullmatch(part) for part in path.split("."))
+
+
+@functools.cache
+def _defined_names(text: str) -> frozenset[str]:
+    return frozenset(_definitions(ast.parse(text)))
 
 
 def _definitions(tree: ast.AST) -> Iterator[str]:

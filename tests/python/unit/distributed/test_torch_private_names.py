@@ -59,6 +59,14 @@ def test_check_accepts_listed_public_and_own_names(text):
     assert unlisted(text) == []
 
 
+def test_check_of_a_changed_file_knows_the_definitions_of_other_files():
+    changed = SourceFile(Path("python/hora/torch/new.py"), "a._own\na._unknown")
+    other = SourceFile(Path("python/hora/torch/old.py"), "def _own(): b._unchecked")
+    problems = check_private_names(ROOT, [changed, other], {changed.path})
+    messages = [each.message for each in problems if each.path in (changed.path, other.path)]
+    assert [message.split()[0] for message in messages] == ["_unknown"]
+
+
 def test_check_reports_an_entry_that_no_source_uses():
     messages = [problem.message for problem in check_private_names(ROOT, [])]
     assert "no source uses torch._C._is_tracing; remove it" in messages

@@ -270,6 +270,31 @@ def test_the_checks_read_the_project_itself(check) -> None:
     assert count > 0
 
 
+def problem_files(check, root: Path, *changed: str) -> set[str]:
+    """Returns the files in which `check` finds a problem if it is given the changed files."""
+    return {str(problem.path) for problem in check(root, set(map(Path, changed)))[1]}
+
+
+def test_check_tidy_applies_the_file_rules_to_the_changed_files(tmp_path: Path) -> None:
+    long_line = "#" * 101
+    write(tmp_path, {"tools/a.py": long_line, "tools/b.py": long_line})
+    assert problem_files(check_tidy.check, tmp_path, "tools/a.py") == {"tools/a.py"}
+    assert len(problem_files(check_tidy.check, tmp_path, "tools/check_tidy.py")) == 2
+
+
+def test_check_layers_checks_the_changed_files_and_their_cycles(tmp_path: Path) -> None:
+    upward = '#include "hora/engine/engine.h"\n'
+    table = "csrc/hora/CMakeLists.txt"
+    core = {"csrc/hora/base/a.cc": upward, "csrc/hora/base/b.cc": upward}
+    cycle = {"python/hora/a.py": "import hora.b", "python/hora/b.py": "import hora.a"}
+    write(tmp_path, {table: TABLE, "python/hora/c.py": "", **core, **cycle})
+    check = check_layers.check
+    assert problem_files(check, tmp_path, "csrc/hora/base/a.cc") == {"csrc/hora/base/a.cc"}
+    assert problem_files(check, tmp_path, "python/hora/a.py") == set(cycle)
+    assert problem_files(check, tmp_path, "python/hora/c.py") == set()
+    assert problem_files(check, tmp_path, table) == {*core, *cycle}
+
+
 def test_broken_links_are_reported(tmp_path: Path) -> None:
     pages = {
         "README.md": "[a](docs/a.md#two-words) `[x](y)` [web](https://example.org)\n\n[b](b.md)\n",
