@@ -18,6 +18,7 @@ Usage: tools/public_api.py record   adds the new entries to the section of the c
 """
 
 import argparse
+import ast
 import importlib
 import re
 import sys
@@ -36,9 +37,20 @@ Member = griffe.Object | griffe.Alias
 Parameters = list[str] | None
 
 
+class UnpackTargets(griffe.Extension):
+    """Rewrites `a, b = value` as `a = b = value`, because griffe ignores the names in a tuple."""
+
+    def on_attribute_node(self, *, node: ast.AST, **_: object) -> None:
+        if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Tuple):
+            node.targets = node.targets[0].elts
+
+
 def load_package(root: Path) -> griffe.Module:
     """Parses the package in the checkout `root`, without importing it."""
-    return griffe.load("hora", search_paths=[root / "python"], allow_inspection=False)
+    extensions = griffe.load_extensions(UnpackTargets)
+    return griffe.load(
+        "hora", search_paths=[root / "python"], extensions=extensions, allow_inspection=False
+    )
 
 
 def find_module(package: griffe.Module, path: str) -> griffe.Module | None:

@@ -86,6 +86,8 @@ def test_module_keeps_its_names_and_parameters(package, module):
             broken.append(f"{name} is missing")
         elif is_function and current[name] is not None:
             old = parameters.split(",") if parameters else []
+            if module.endswith(".keras") and old[:1] == ["array"] and "array=" in current[name]:
+                old[0] = "value"  # The parameter has Horovod's name, and array= is its alias.
             if not accepts_old_calls(old, current[name]):
                 broken.append(f"{entry} became ({','.join(current[name])})")
     assert not broken, "\n".join(broken)
