@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import warnings
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
+from hora._internal.script_warnings import warn
 from hora.config.env_vars import (
     first_invalid_variable,
     get_value,
@@ -208,7 +208,7 @@ def _is_peer_loss(error: HoraError, generation: int) -> bool:
 def _warn_about_unknown_variables() -> None:
     if rank() == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # horarun has its own warning.
         for message in unknown_variable_warnings(os.environ):
-            warnings.warn(message, stacklevel=3)
+            warn(message)
 
 
 def _warn_about_unused_resources(bootstrap: Bootstrap) -> None:

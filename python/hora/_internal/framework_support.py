@@ -80,7 +80,7 @@ _KERAS = {
 _KERAS_2 = {
     "Model": "_flatten_layers",
     "layers.BatchNormalization": "_calculate_mean_and_var",
-    "optimizers.Optimizer()": "_built",
+    "optimizers.Optimizer()": "_built _learning_rate",
     "optimizers.RMSprop()": "_momentums",
     "optimizers.SGD()": "momentums",
     "optimizers.legacy.Optimizer()": "_compute_gradients _create_all_weights _slots",

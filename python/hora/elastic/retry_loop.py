@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import sys
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
+from hora._internal.script_warnings import warn
 from hora.core.ops import save_sequence_counters
 from hora.elastic.stages.replay import Replay, stages
 from hora.elastic.stages.signature import signature_of
@@ -229,12 +229,11 @@ def _report_outermost_call(message: Message) -> None:
 
 
 def _warn_of_new_rank(first_rank: int) -> None:
-    warnings.warn(
+    warn(
         f"hvd.elastic.run: the job has {runtime.size()} ranks again, but rank {first_rank} is now "
         f"rank {runtime.rank()}, because the hosts have changed or the state has its own sync(). A "
         "sampler that was created with the old rank may read the same shard as another rank. "
         "Create it inside the training function, or use ElasticSampler",
-        stacklevel=4,
     )
 
 

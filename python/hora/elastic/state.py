@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import copy
-import warnings
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora import _core, runtime
+from hora._internal.script_warnings import warn
 from hora.elastic import references
 from hora.elastic.stages.recorder import StageRecorder
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.frameworks import objects
+from hora.frameworks.replica_check import describe_hyperparameters
 from hora.membership import detect
+from hora.process_sets import global_process_set
 
 
 def commits_lost_error() -> UsageError:
@@ -134,18 +137,24 @@ class BaseState:
         """Returns a checksum of the committed data that must be identical on all ranks."""
         return 0
 
+    def _hyperparameters(self) -> dict[str, Any]:
+        """Returns the optimizers' options, as ``describe_hyperparameters`` takes them."""
+        return {}
+
     def _warn_of_divergence(self, digest: int) -> None:
         """Warns about the ranks whose digest differs from the most common one. Collective."""
         digests = objects.allgather_object(digest, "hora.elastic.digests", allow_pickle=False)
         majority = max(digests, key=digests.count)
         diverged = [f"rank {rank}" for rank, item in enumerate(digests) if item != majority]
-        warnings.warn(
+        maximum = functools.partial(objects.allreduce_max, name="hora.elastic.hyperparameters")
+        advice = describe_hyperparameters(self._hyperparameters(), global_process_set, maximum) or (
+            "Does the script change them on some ranks only? Do hosts have different processors or "
+            "versions of PyTorch? state.sync() makes them equal again"
+        )
+        warn(
             f"since commit {self._commits}, the parameters of {', '.join(diverged)} differ from "
-            f"those of rank {digests.index(majority)}. Does the script change them on some ranks "
-            "only? Do hosts have different processors or versions of PyTorch? state.sync() makes "
-            "them equal again",
+            f"those of rank {digests.index(majority)}. {advice}",
             DivergenceWarning,
-            stacklevel=5,
         )
 
 

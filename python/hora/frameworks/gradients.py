@@ -6,10 +6,10 @@ import contextlib
 import dataclasses
 import functools
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from hora._internal.script_warnings import warn
 from hora.compression import Compression
 from hora.core.ops import Average, ReduceOp
 from hora.errors import ErrorReason, MismatchError, UsageError
@@ -113,12 +113,14 @@ class GradientListReducer:
         *,
         share_overflow: bool = False,
         check: ArrayReplicaCheck | None = None,
+        learning_rate: Any = None,
     ) -> list[Any]:
         """Returns the reduced gradients. None stays None, and local gradients are only scaled.
 
         With ``share_overflow``, a local gradient that is not finite on one rank makes a result
         non-finite on all ranks, so that loss scaling skips the same steps everywhere. The ranks
-        also compare the variables that are not local if ``check`` is enabled and due.
+        also compare the variables that are not local if ``check`` is enabled and due. If they
+        differ, the ranks compare the variable ``learning_rate`` too.
         """
         results = list(gradients)
         present = [index for index, gradient in enumerate(results) if gradient is not None]
@@ -142,7 +144,8 @@ class GradientListReducer:
             results[present[0]] = self.scale(results[present[0]], 1 + flags["overflow"])
         if check is not None and "is_due" in flags:
             compare = functools.partial(check.compare, [*map(path_of, replicas)])
-            self._call_on_host_if(flags["is_due"] > 0, compare, replicas)
+            rates = [] if learning_rate is None else [learning_rate]
+            self._call_on_host_if(flags["is_due"] > 0, compare, [*replicas, *rates])
         if local and self.options.scale_local_gradients:
             factor = 1 / self._size()
             for index in local:
@@ -250,7 +253,7 @@ def _explaining_missing_gradients(missing: Sequence[str]) -> Iterator[None]:
 def check_groups(groups: Any, num_groups: int) -> None:
     """Validates Horovod's fusion hints. They have no effect: hora forms its own buckets."""
     if num_groups:
-        warnings.warn("num_groups is deprecated; use groups", DeprecationWarning, stacklevel=3)
+        warn("num_groups is deprecated; use groups", DeprecationWarning)
     if not (groups is None or isinstance(groups, list) or (isinstance(groups, int) and groups > 0)):
         raise UsageError(
             f"groups={groups!r} is neither a positive integer nor a list of lists of variables"

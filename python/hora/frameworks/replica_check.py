@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import functools
-import warnings
+import json
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from hora._internal.script_warnings import warn
 from hora.core.ops import JoinWatcher
 from hora.errors import DivergenceWarning
 from hora.frameworks.objects import allreduce_max
 from hora.process_sets import ProcessSet, rank_in_set
 
 _MAX_LISTED_RANKS = 8
+_BROADCAST_ADVICE = (
+    "Pass hvd.callbacks.BroadcastGlobalVariablesCallback(0) to fit, or broadcast the variables in "
+    "a custom loop, also after join(). Different processors can also round differently"
+)
 
 
 class ArrayReplicaCheck:
@@ -43,16 +48,21 @@ class ArrayReplicaCheck:
         return steps.bit_count() == 1
 
     def compare(self, names: Sequence[str], arrays: Sequence[Any]) -> None:
-        """Warns once if the NumPy arrays differ between the ranks. Collective."""
-        difference = find_difference(names, arrays, self._process_set)
-        if difference and DivergenceWarning.issued == self._warnings_before:
-            warnings.warn(
-                f"DistributedOptimizer: the ranks train different models: {difference}. Pass "
-                "hvd.callbacks.BroadcastGlobalVariablesCallback(0) to fit, or broadcast the "
-                "variables in a custom loop, also after join(). Different processors can also "
-                "round differently. Pass check_replicas=False if the difference is intended",
+        """Warns once if the named NumPy arrays differ between the ranks. Collective.
+
+        A further array, if there is one, is the learning rate.
+        """
+        difference = find_difference(names, arrays[: len(names)], self._process_set)
+        if not difference:
+            return
+        values = {"The learning rate": float(arrays[-1])} if len(arrays) > len(names) else {}
+        maximum = _maximum_over(self._process_set)
+        advice = describe_hyperparameters(values, self._process_set, maximum) or _BROADCAST_ADVICE
+        if DivergenceWarning.issued == self._warnings_before:
+            warn(
+                f"DistributedOptimizer: the ranks train different models: {difference}. {advice}. "
+                "Pass check_replicas=False if the difference is intended",
                 DivergenceWarning,
-                stacklevel=2,
             )
 
 
@@ -62,13 +72,17 @@ def find_difference(
     """Describes how NumPy arrays differ between the ranks, or returns None. Collective."""
     import numpy
 
-    maximum = functools.partial(allreduce_max, name="hora.replicas", process_set=process_set)
+    maximum = _maximum_over(process_set)
     sums = [zlib.crc32(numpy.ravel(array).view(numpy.uint8).data) for array in arrays]
     total = zlib.crc32(numpy.array(sums, numpy.int64).data)
     high, low = maximum([total, -total])
     if high == -low:
         return None
     return describe_difference(names, sums, range(len(names)), process_set, maximum)
+
+
+def _maximum_over(process_set: ProcessSet) -> Callable[[Sequence[int]], list[int]]:
+    return functools.partial(allreduce_max, name="hora.replicas", process_set=process_set)
 
 
 def describe_difference(
@@ -106,3 +120,40 @@ def describe_difference(
         f"{process_set.ranks[gathered.index(majority)]} ({len(differing)} of "
         f"{len(names)} parameters differ)"
     )
+
+
+def describe_hyperparameters(
+    values: Mapping[str, Any],
+    process_set: ProcessSet,
+    maximum: Callable[[Sequence[int]], list[int]],
+) -> str:
+    """Names a hyperparameter that differs between two ranks, with a fix, or returns "". Collective.
+
+    Args:
+        values: This rank's hyperparameters by their descriptions, as numbers or lists of numbers.
+            One that the first rank lacks, or that only it has, is not compared.
+        process_set: The ranks that take part.
+        maximum: Returns the elementwise maximum over the ranks that have not joined.
+    """
+    own, _ = rank_in_set(process_set)
+    rank = process_set.ranks[own]
+    first_rank, first = json.loads(_first_text(json.dumps([rank, values]), process_set, maximum))
+    differences = (
+        f"{name} is {value} on rank {rank} and {first[name]} on rank {first_rank}. Use the same "
+        "value on all ranks. A scheduler must step on all ranks, and ReduceLROnPlateau needs a "
+        "metric that is averaged over them"
+        for name, value in values.items()
+        if rank != first_rank and first.get(name, value) != value
+    )
+    return _first_text(next(differences, ""), process_set, maximum)
+
+
+def _first_text(
+    text: str, process_set: ProcessSet, maximum: Callable[[Sequence[int]], list[int]]
+) -> str:
+    """Returns the text of the lowest rank that has one, ignoring ranks that called ``join()``."""
+    own, size = rank_in_set(process_set)
+    (negated_first,) = maximum([-own if text else -size])
+    data = text.encode() if own == -negated_first else b""
+    (length,) = maximum([len(data)])
+    return bytes(maximum(list(data.ljust(length, b"\0")))).decode() if length else ""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -10,6 +9,7 @@ import keras
 import numpy
 
 import hora
+from hora._internal.script_warnings import warn
 from hora.errors import DivergenceWarning, MismatchError, UsageError
 from hora.frameworks.gradients import path_of, variable_id
 from hora.frameworks.objects import allgather_object
@@ -122,11 +122,10 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
         compared = [each for each in shared if variable_id(each) not in statistics]
         names, values = list(map(path_of, compared)), list(map(value_of, compared))
         if difference := find_difference(names, values, hora.global_process_set):
-            warnings.warn(
+            warn(
                 f"BroadcastGlobalVariablesCallback: the ranks train different models: {difference}."
                 " Compile the model with hvd.DistributedOptimizer(optimizer)",
                 DivergenceWarning,
-                stacklevel=2,
             )
 
 

@@ -98,6 +98,12 @@ def innermost(optimizer: Any) -> Any:
     return getattr(optimizer, "inner_optimizer", optimizer)
 
 
+def learning_rate_variable(optimizer: Any) -> Any:
+    """Returns the variable of the learning rate, or None for a schedule or a legacy optimizer."""
+    rate = getattr(innermost(optimizer), "_learning_rate", None)
+    return rate if hasattr(rate, "assign") else None
+
+
 def distribution_of(optimizer: Any) -> Distribution | None:
     """Returns the state of a distributed optimizer, which may be in a ``LossScaleOptimizer``."""
     return getattr(innermost(optimizer), "_hora_distribution", None)

@@ -15,7 +15,7 @@ import tf_keras
 from hora._internal.autograph import without_autograph
 from hora.frameworks.gradients import variable_id
 from hora.frameworks.tensorflow.gradients import TensorFlowReducer
-from hora.keras.distribution import Distribution, distribution_of
+from hora.keras.distribution import Distribution, distribution_of, innermost, learning_rate_variable
 
 
 class Accumulator:
@@ -101,7 +101,7 @@ def loss_scale_methods(base: Any) -> dict[str, Callable[..., Any]]:
         distribution = distribution_of(self)
         if distribution is None:
             return apply_gradients(self, grads_and_vars, *args, **kwargs)
-        pairs = _reduce(distribution, list(grads_and_vars), share_overflow=True)
+        pairs = _reduce(self, list(grads_and_vars), share_overflow=True)
         try:
             return apply_gradients(self, pairs, *args, **kwargs)
         finally:
@@ -127,7 +127,7 @@ def _get_gradients(optimizer: Any, loss: Any, params: Any) -> list[Any]:
 def _reduce_early(optimizer: Any, pairs: list[Any]) -> list[Any]:
     if getattr(optimizer, "_is_wrapped_by_loss_scale_optimizer", False):
         return pairs  # The wrapper reduces them after it has removed the loss scale.
-    return _reduce(optimizer._hora_distribution, pairs)
+    return _reduce(optimizer, pairs)
 
 
 @without_autograph
@@ -138,7 +138,7 @@ def _apply_gradients(
     pairs = list(grads_and_vars)
     identities = {variable_id(variable) for _, variable in pairs}
     if not identities <= distribution.reduced:
-        pairs = _reduce(distribution, pairs)
+        pairs = _reduce(optimizer, pairs)
     distribution.reduced -= identities
 
     def apply() -> Any:
@@ -158,10 +158,9 @@ def _apply_gradients(
     return tf.no_op() if is_legacy else optimizer.iterations  # as the class's own method does
 
 
-def _reduce(
-    distribution: Distribution, pairs: list[Any], share_overflow: bool = False
-) -> list[Any]:
+def _reduce(optimizer: Any, pairs: list[Any], share_overflow: bool = False) -> list[Any]:
     """Returns the (gradient, variable) pairs with reduced gradients, and records that."""
+    distribution: Distribution = innermost(optimizer)._hora_distribution
     options, variables = distribution.options, [variable for _, variable in pairs]
     passes, is_local = options.backward_passes_per_step, distribution.are_local(variables)
     reducer = TensorFlowReducer(options)
@@ -169,7 +168,7 @@ def _reduce(
     def reduce(gradients: list[Any]) -> list[Any]:
         reduced = reducer.reduce(
             gradients, variables, is_local, share_overflow=share_overflow,
-            check=distribution.replica_check,
+            check=distribution.replica_check, learning_rate=learning_rate_variable(optimizer),
         )  # fmt: skip
         if passes == 1 or not options.average_aggregated_gradients:
             return reduced

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,10 +10,11 @@ import keras
 
 from hora import runtime
 from hora._internal.autograph import without_autograph
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.frameworks.gradients import variable_id
 from hora.keras import accumulation
-from hora.keras.distribution import Distribution, distribution_of, innermost
+from hora.keras.distribution import Distribution, distribution_of, innermost, learning_rate_variable
 from hora.keras.gradients import make_reducer
 
 
@@ -37,18 +37,17 @@ def _apply(optimizer: Any, grads: Sequence[Any], trainable_variables: Any = None
         if _accumulates(optimizer):
             grads = _accumulate(optimizer, grads, updated)
         else:
-            grads = _reduce(distribution, grads, updated)
+            grads = _reduce(optimizer, grads, updated)
     return type(optimizer).apply(optimizer, grads, variables)
 
 
 def _load_own_variables(optimizer: Any, store: Any) -> None:
     type(optimizer).load_own_variables(optimizer, store)
     if runtime.is_initialized() and runtime.size() > 1 and accumulation.has_partial_sums(optimizer):
-        warnings.warn(
+        warn(
             "DistributedOptimizer: the optimizer was saved between two updates, so it has only the "
             "gradients that the saving rank had accumulated. To resume exactly, save after a "
             "multiple of backward_passes_per_step batches, or load each rank's own file",
-            stacklevel=2,
         )
 
 
@@ -75,8 +74,11 @@ def loss_scale_methods(base: Any) -> dict[str, Callable[..., Any]]:
         if distribution_of(self) is None or not self.built:  # Keras reports the latter.
             return apply_reduced(grads)
         # The replica check reads the variables, which have no values of their own in JAX's fit.
-        values = zip(self._trainable_variables, trainable_variables, strict=False)
-        with keras.StatelessScope(list(values)):
+        values = [
+            *zip(self._trainable_variables, trainable_variables, strict=False),
+            *zip(self.variables, optimizer_variables, strict=False),
+        ]
+        with keras.StatelessScope(values):
             return _with_reduced(self, grads, None, apply_reduced)
 
     return {"apply": reduce_and_apply, "stateless_apply": reduce_and_apply_stateless}
@@ -91,7 +93,7 @@ def _with_reduced(
     variables = _updated_variables(optimizer, grads, variables)
     if _accumulates(optimizer):  # All ranks must skip the same passes.
         return apply(make_reducer(distribution.options).share_overflow(grads))
-    grads = _reduce(distribution, grads, variables, share_overflow=True)
+    grads = _reduce(optimizer, grads, variables, share_overflow=True)
     distribution.reduced = frozenset(map(variable_id, variables))
     try:
         return apply(grads)
@@ -129,7 +131,7 @@ def _accumulate(optimizer: Any, grads: Sequence[Any], variables: list[Any]) -> l
         known = part._trainable_variables_indices
         indices = [i for i, each in enumerate(variables) if part._var_key(each) in known]
         own, updated = [results[i] for i in indices], [variables[i] for i in indices]
-        reduce = functools.partial(_reduce, distribution, variables=updated, accumulates=True)
+        reduce = functools.partial(_reduce, optimizer, variables=updated, accumulates=True)
         if part.gradient_accumulation_steps:
             own = accumulation.reduce_on_last_pass(part, own, updated, reduce)
         elif passes == 1:
@@ -145,13 +147,14 @@ def _accumulate(optimizer: Any, grads: Sequence[Any], variables: list[Any]) -> l
 
 
 def _reduce(
-    distribution: Distribution,
+    optimizer: Any,
     grads: Sequence[Any],
     variables: list[Any],
     share_overflow: bool = False,
     accumulates: bool = False,
 ) -> list[Any]:
+    distribution: Distribution = innermost(optimizer)._hora_distribution
     return make_reducer(distribution.options, None if accumulates else distribution).reduce(
         grads, variables, distribution.are_local(variables), share_overflow=share_overflow,
-        check=distribution.replica_check,
+        check=distribution.replica_check, learning_rate=learning_rate_variable(optimizer),
     )  # fmt: skip

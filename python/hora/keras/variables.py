@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy
 
 from hora import arrays, runtime
+from hora._internal.script_warnings import warn
 from hora.core.ops import Average, Max, Sum
 from hora.errors import DivergenceWarning
 from hora.frameworks.gradients import path_of, variable_id
@@ -123,12 +123,11 @@ def warn_of_different_tables(model: Any) -> None:
     layers = [layer for layer in model._flatten_layers() if _has_table(layer)]
     names, tables = [layer.name for layer in layers], list(map(contents, layers))
     if layers and (difference := find_difference(names, tables, global_process_set)):
-        warnings.warn(
+        warn(
             f"the ranks encode their inputs differently: {difference}. A vocabulary or a list of "
             "bin boundaries is not a weight, so it is not broadcast. Call adapt with the same data "
             "on all ranks, or pass the same values to the layer's constructor",
             DivergenceWarning,
-            stacklevel=2,
         )
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TextIO
 
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.launch.options.job_spec import ElasticSpec
 from hora.ray_spark.cluster_task import ClusterTask, job_variables
@@ -72,7 +72,7 @@ def run(  # noqa: PLR0917 - Horovod's signature
     for name, value in (("extra_mpi_args", extra_mpi_args), ("executable", executable)):
         if value:
             message = f"hora.spark.run ignores {name}: the ranks run in Spark's Python workers"
-            warnings.warn(message, stacklevel=2)
+            warn(message)
     context = _active_context()
     task = ClusterTask.create(fn, args, kwargs or {}, num_proc or context.defaultParallelism)
     variables = job_variables(env, nics, None, verbose=verbose)

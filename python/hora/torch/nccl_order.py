@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import functools
 import os
-import warnings
 
 import torch
 import torch.distributed as dist
 
 from hora import _core, runtime
+from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
 from hora.errors import HoraError
 from hora.probes.gpus import has_cuda_plugin
@@ -41,10 +41,9 @@ def _install_patch() -> object:
     """Returns the patch, which the cache keeps alive."""
     if not hasattr(torch.library, "get_kernel"):
         if dist.is_initialized():
-            warnings.warn(
+            warn(
                 f"hora cannot order its NCCL operations with those of torch.distributed in PyTorch "
                 f"{torch.__version__}, so the two can deadlock. Upgrade to PyTorch 2.9 or later",
-                stacklevel=1,
             )
         return None
     from hora.torch_patches.nccl_launches import lock_nccl_launches

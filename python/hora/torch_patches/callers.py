@@ -7,7 +7,6 @@ tests/python/unit/distributed/test_callers.py.
 
 from __future__ import annotations
 
-import inspect
 import sys
 import traceback
 from itertools import islice
@@ -82,11 +81,3 @@ def is_in_reentrant_checkpoint() -> bool:
     codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
     files = (code.co_filename.replace("\\", "/") for code in codes if code.co_name == "backward")
     return any(file.endswith("torch/utils/checkpoint.py") for file in files)
-
-
-def stacklevel_of_script() -> int:
-    """Returns the ``stacklevel`` of the innermost frame outside of hora and PyTorch."""
-    frame, level = inspect.currentframe(), 0
-    while frame and frame.f_globals.get("__name__", "").startswith(("hora.", "torch.")):
-        frame, level = frame.f_back, level + 1
-    return level

@@ -9,8 +9,9 @@ from __future__ import annotations
 import functools
 import importlib
 import sys
-import warnings
 from typing import Any
+
+from hora._internal.script_warnings import warn
 
 
 @functools.cache
@@ -23,10 +24,9 @@ def patch_init_process_group(warns_about_gloo: bool) -> None:
         switch = sys.modules.get("hora.torch_patches.replace_gloo")
         if str(backend).lower() != "hora" and not (switch and switch.replaces_all_of(backend)):
             if warns_about_gloo or "gloo" not in str(backend or "gloo").lower():
-                warnings.warn(
+                warn(
                     f"init_process_group: this elastic job cannot recover a group on backend "
                     f'{backend!r} after a failure. Use backend "hora", or horarun --replace-gloo',
-                    stacklevel=2,
                 )
             return original(backend, *args, **kwargs)
         importlib.import_module("hora.torch_patches.private_names").require("backend", "elastic")

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch._C import _distributed_c10d as c10d
 
+from hora._internal.script_warnings import warn
 from hora.torch_patches.dynamo import never_compile
 
 if TYPE_CHECKING:
@@ -173,11 +174,10 @@ def _uses_nccl(backend: str) -> bool:
     if "nccl" in backend.lower():
         return True
     if backend not in _BACKENDS_WITHOUT_NCCL:
-        warnings.warn(
+        warn(
             f'hora does not order its NCCL operations with those of the backend "{backend}". If '
             "that backend uses NCCL, the two can deadlock. Wait for hora's operations before you "
             "call it, and call torch.cuda.synchronize() before and after",
-            stacklevel=1,
         )
     return False
 

@@ -434,6 +434,17 @@ def test_missing_broadcast_warns_once(sgd, passes):
     assert [each.category for each in caught].count(DivergenceWarning) == 1
 
 
+@pytest.mark.parametrize("scales_loss", [False, True])
+def test_different_learning_rates_are_named(scales_loss):
+    optimizer = hvd.DistributedOptimizer(SGDS[0](2.0 ** (RANK - 7)))
+    if scales_loss:
+        optimizer = LossScale(optimizer)
+    message = "The learning rate is 0.015625 on rank 1 and 0.0078125 on rank 0"
+    with pytest.warns(DivergenceWarning, match=message) as caught:
+        train(make_regression(optimizer), 0, 3)
+    assert [each.filename for each in caught if each.category is DivergenceWarning] == [__file__]
+
+
 def test_replica_check_can_be_disabled():
     optimizer = hvd.DistributedOptimizer(SGDS[0](0.01), check_replicas=False)
     train(make_regression(optimizer, seed=RANK), 0, 3)

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import functools
 import os
-import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from hora import _core, runtime
+from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
 from hora.core.ops import dump_sequence_counters, load_sequence_counters, reset_count
 from hora.elastic.references import array_bytes
@@ -186,7 +186,7 @@ class Stages:
 
     def _jump(self, step: Jump) -> None:
         if step.warning:
-            warnings.warn(step.warning, stacklevel=5)
+            warn(step.warning)
         self._call, self.is_stale = step.call, True
         load_sequence_counters(step.call.counters)
 
@@ -213,16 +213,14 @@ class Stages:
                 "Return plain data, arrays or tensors"
             ) from cause
         if error and not self.is_stale:
-            warnings.warn(
+            warn(
                 f"{prefix}, without its final state. The script sees an older state until it "
                 f"reaches the job's current call: {error}",
-                stacklevel=5,
             )
         elif not (error or is_own or (is_exact and result is None)):
-            warnings.warn(
+            warn(
                 f"{prefix}, with the result of rank {record.rank}. Values that differ between "
                 "ranks may therefore differ from those of an uninterrupted run",
-                stacklevel=5,
             )
         self.is_stale = bool(error)
         if not error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -12,6 +11,7 @@ import numpy
 import tensorflow as tf
 
 from hora import runtime
+from hora._internal.script_warnings import warn
 from hora.errors import DivergenceWarning
 from hora.frameworks.gradients import path_of
 from hora.frameworks.tensorflow.execution import call_on_host
@@ -35,13 +35,12 @@ def warning_of_stale_statistics(variables: Sequence[Any]) -> Iterator[None]:
 
     def compare(arrays: Sequence[Any]) -> None:
         if not all(map(numpy.array_equal, arrays, arrays[len(statistics) :])):
-            warnings.warn(
+            warn(
                 f"the broadcast has changed the statistics of a Normalization layer on rank "
                 f"{runtime.rank()}, but the layer still computes with the previous ones. Call its "
                 "finalize_state() before a tf.function uses it, or adapt it on the same data on "
                 "all ranks",
                 DivergenceWarning,
-                stacklevel=2,
             )
 
     if statistics:

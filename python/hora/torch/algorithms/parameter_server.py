@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Sequence
 from typing import Any, Literal, NoReturn
@@ -10,6 +9,7 @@ from typing import Any, Literal, NoReturn
 import torch
 
 from hora import _core
+from hora._internal.script_warnings import warn
 from hora.core.ops import reset_count
 from hora.errors import UsageError
 from hora.torch.algorithms.catch_up import adopt_leader
@@ -130,12 +130,11 @@ class ParameterServer(Strategy):
         self._before = {}
         is_expected = self.push == "grad" and self.reducer.feedback.scaler is not None
         if culprit is not None and weight and not is_expected:
-            warnings.warn(
+            warn(
                 f"ParameterServer: rank {_core.topology().rank} skipped a step because its update "
                 f"of '{self.reducer.names_by_parameter[culprit]}' is not finite. Lower the "
                 "learning rate, or use GradScaler with float16",
                 RuntimeWarning,
-                stacklevel=4,
             )
 
     def _deltas(self) -> list[ParameterDelta]:
@@ -144,12 +143,11 @@ class ParameterServer(Strategy):
     def _gradients(self) -> list[ParameterDelta]:
         rules = rules_of(self.optimizer)
         if has_step_hooks(self.optimizer) or not has_original_step(self.optimizer):
-            warnings.warn(
+            warn(
                 f"ParameterServer: the step of {type(self.optimizer).__name__} is patched or has "
                 "hooks, but the servers run only its original update rule. To run the step on the "
                 'ranks, use ParameterServer(push="delta")',
                 RuntimeWarning,
-                stacklevel=5,
             )
         return [
             ParameterDelta(p, None if p.grad is None else as_float32(p.grad), rules[p])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.torch.algorithms.tensor_values import is_finite, real_view
 from hora.torch.operations.allreduces import Average, Sum
@@ -104,11 +104,10 @@ class PowerSGD(Strategy):
         self._follow_loss_scale()
         name, self._not_finite = self._not_finite, ""
         if name:
-            warnings.warn(
+            warn(
                 f"PowerSGD: skipped a step because the gradient of '{name}' is not finite on at "
                 "least one rank. Lower the learning rate, or use GradScaler with float16",
                 RuntimeWarning,
-                stacklevel=5,
             )
         return not name
 

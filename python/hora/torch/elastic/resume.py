@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hora import runtime
+from hora._internal.script_warnings import warn
 from hora.elastic.state import commits_lost_error
 from hora.errors import UsageError
 from hora.membership import detect
@@ -257,10 +257,9 @@ def warn_of_lost_states(resumed: Resumed, *, is_rank_local: bool) -> None:
     lost = sorted(set(range(resumed.commit.size)) - set(resumed.plan.assigned))
     is_relevant = is_rank_local or resumed.commit.size == runtime.size()
     if lost and is_relevant and resumed.commit.group and runtime.rank() == 0:
-        warnings.warn(
+        warn(
             f"resuming from commit {resumed.commit.number} without the rank-local state (random "
             f"numbers, buffers, local parameters, residuals) of ranks {lost}, so the result will "
             "differ from an uninterrupted run. To prevent this, set --min-np to the full size and "
             "use keep_on_another_host()",
-            stacklevel=2,
         )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import warnings
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 
 from hora import runtime
+from hora._internal.script_warnings import warn
 from hora.core.ops import reset_count
 from hora.elastic.state import wait_for_device
 from hora.errors import UsageError
@@ -41,6 +41,7 @@ from hora.torch.elastic.storage.frozen_parameters import FrozenParameters, Uncha
 from hora.torch.elastic.storage.replication import gather_states, replicate_state
 from hora.torch.elastic.storage.resume_plan import Commit
 from hora.torch.operations.barriers import barrier
+from hora.torch.optimizer.replica_check import hyperparameters_of
 from hora.torch.optimizer_state import has_rank_local_state
 from hora.torch_patches.loader_iterator import patch_loader_iterator
 
@@ -140,11 +141,10 @@ class TorchState(ObjectState):
         self._is_strict = strict
         self._must_resume = self._commits == 0 and not self._checkpoint.is_empty()
         if self._must_resume and self._checkpoint.directory in TorchState._trained_directories:
-            warnings.warn(
+            warn(
                 f"keep_in: this state resumes from the checkpoints of another state of this "
                 f"process, in {self._checkpoint.directory}. To train another model, as in the next "
                 "fold of a cross-validation, give it its own directory",
-                stacklevel=2,
             )
 
     def keep_on_another_host(self) -> None:
@@ -236,6 +236,13 @@ class TorchState(ObjectState):
 
     def _digest(self) -> int:
         return self._agreement.digest if self._agreement else 0
+
+    def _hyperparameters(self) -> dict[str, Any]:
+        values: dict[str, Any] = {}
+        for name, value in self._contents.objects().items():
+            if isinstance(value, torch.optim.Optimizer):
+                values |= hyperparameters_of(value, name)
+        return values
 
     def save(self) -> None:
         """Writes the state to memory and, during a commit, to replicas and to disk."""
@@ -422,11 +429,10 @@ class TorchState(ObjectState):
         if resumed.path is not None and not self._is_strict:
             broadcast_state(contents, 0)  # for the attributes that the checkpoint lacks
         if resumed.result is not None and resumed.path is None and runtime.rank() == 0:
-            warnings.warn(
+            warn(
                 f"keep_in: the job skips {self._stages.stage.signature}, which has finished, but "
                 "its final state was not saved. The script sees an older state until it reaches "
                 "the call of the checkpoint. Raise HORA_STAGE_MEMORY_BYTES to prevent this",
-                stacklevel=2,
             )
         is_current = is_fresh and not commit.group and not resumed.plan.moves
         if resumed.data is None or is_current:
@@ -446,14 +452,13 @@ class TorchState(ObjectState):
         causes = causes_at_recovery(data.get(RANDOM, {}))
         found = allreduce_max(causes, "hora.elastic.loaders")
         for message in itertools.compress(WARNINGS.values(), found) if runtime.rank() == 0 else ():
-            warnings.warn(message, stacklevel=2)
+            warn(message)
 
     def _warn_of_copies(self, path: os.PathLike[str]) -> None:
         if names := self._contents.per_rank_keys() - {RANDOM}:
-            warnings.warn(
+            warn(
                 f"keep_in: {path} is from release 0.1, which stored only the state of rank 0. All "
                 f"ranks load its {', '.join(sorted(names))}, so they may read the same samples",
-                stacklevel=2,
             )
 
     def _check_names(self, data: dict[str, Any], path: str) -> None:
@@ -466,4 +471,4 @@ class TorchState(ObjectState):
         )
         if self._is_strict:
             raise UsageError(f"{message}. Pass strict=False to load the other attributes")
-        warnings.warn(message, stacklevel=2)
+        warn(message)

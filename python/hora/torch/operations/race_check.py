@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import os
 import threading
-import warnings
 from typing import Any
 from weakref import WeakSet
 
 import torch
 
 from hora import _core, runtime
+from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
 from hora.errors import HoraError, UsageError
 from hora.torch.operations.handle import Handle
@@ -102,7 +102,7 @@ class _CheckedHandle(Handle[Any]):
     def __del__(self) -> None:
         if self._borrows and self._in_place is not None:
             message = f"'{self.name}' was never waited for, so its tensor does not get the result"
-            warnings.warn(f"HORA_CHECK_TENSORS: {message}", RuntimeWarning, stacklevel=2)
+            warn(f"HORA_CHECK_TENSORS: {message}", RuntimeWarning)
 
 
 def _memory_of(tensor: torch.Tensor) -> range:
@@ -117,7 +117,7 @@ def _warn_unless_finite(tensor: torch.Tensor, operation: str) -> None:
         message = (
             f"rank {runtime.rank()} contributes {values[tuple(index)].item()} at index {index}"
         )
-        warnings.warn(f"{operation}: {message}", RuntimeWarning, stacklevel=4)
+        warn(f"{operation}: {message}", RuntimeWarning)
 
 
 def _submit(  # noqa: PLR0917 - the core's signature

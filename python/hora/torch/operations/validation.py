@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import warnings
-
 import torch
 
 from hora._core import ALLGATHER, ALLREDUCE, ALLTOALL, BROADCAST, REDUCESCATTER, Options
+from hora._internal.script_warnings import warn
 from hora.codecs import Codec
 from hora.core.ops import ReduceOp, choose_op
 from hora.errors import UsageError
@@ -38,10 +37,9 @@ _ADASUM_DTYPES = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.
 def resolve_op(op: int | None, average: bool | None = None) -> int:
     """Returns the operator for ``op`` and the deprecated ``average``; Average if both are None."""
     if average is not None:
-        warnings.warn(
+        warn(
             "average= is deprecated: write op=hvd.Average or op=hvd.Sum",
             DeprecationWarning,
-            stacklevel=3,
         )
     return Options(ALLREDUCE, reduce_op=choose_op(op, average)).reduce_op
 

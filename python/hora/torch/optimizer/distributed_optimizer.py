@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import copy
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from typing import Any
 
 import torch
 
+from hora._internal.script_warnings import warn
 from hora._internal.stopwatch import stopwatch
 from hora.core.ops import JoinWatcher, ReduceOp, SequenceCounter
 from hora.errors import HoraError, PeerFailedError, UsageError
@@ -461,7 +461,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def _check_replicas(self) -> None:
         check, strategy = self._replica_check, self._strategy
         if check is not None and self._settings.check_replicas and strategy.has_equal_replicas():
-            check.step(strategy.replica_tensors)
+            check.step(strategy.replica_tensors, self._inner)
 
     def _timing(self) -> AbstractContextManager[None]:
         """Measures the wait for other ranks, which a data loader uses to balance batch sizes."""
@@ -624,11 +624,10 @@ class DistributedOptimizer(WrappedOptimizer):
         self._finish_reduction(Place.STEP, for_step=for_step)
         self._reducer.check_overrun()
         if already_reduced and self._flags.step_reduces:
-            warnings.warn(
+            warn(
                 "optimizer.step() called without optimizer.skip_synchronize() context after "
                 "optimizer.synchronize(): the gradients are used as they are. To silence this "
                 "warning, write 'with optimizer.skip_synchronize(): optimizer.step()'",
-                stacklevel=3,
             )
         self._reducer.start_next_step()
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import warnings
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,13 +21,13 @@ import torch
 from torch import optim
 
 from hora import _core
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.torch.optimizer.aliases import refers_to_itself
 from hora.torch.optimizer.independence import combines_parameters, creates_aliases
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.step_hooks import has_step_hooks, without_step_hooks
-from hora.torch_patches import callers
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -145,7 +144,7 @@ class SplitCheck:
         """Issues the warning if it is due, and returns False."""
         if not self._has_warned and self._is_first_rank():
             message = f"{self._fallback}, because {reason}. {advice}"
-            warnings.warn(message, stacklevel=callers.stacklevel_of_script())
+            warn(message)
         self._has_warned = True
         return False
 

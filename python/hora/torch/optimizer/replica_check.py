@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
-import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
+from numbers import Real
+from typing import Any
 
 import torch
 from torch.nn.parameter import is_lazy
 
+from hora._internal.script_warnings import warn
 from hora.core.ops import ReduceOp
 from hora.errors import DivergenceWarning, MismatchError
-from hora.frameworks.replica_check import describe_difference
+from hora.frameworks.replica_check import describe_difference, describe_hyperparameters
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.checksums import Checksums, checksum
@@ -28,6 +30,10 @@ _REMEDY = (
     "Create the optimizers in the same order on every rank, each with the same parameters. Pass "
     "named_parameters=model.named_parameters() to match parameters by name instead of by position. "
     "Do not collect parameters in a Python set, whose order differs between processes"
+)
+_BROADCAST_ADVICE = (
+    "Call hvd.broadcast_parameters(model, root_rank) before training and after join(), and change "
+    "parameters in the same way on all ranks. Different processors can also round differently"
 )
 
 
@@ -50,8 +56,11 @@ class ReplicaCheck:
         self._pending: tuple[list[str], Checksums] | None = None
         self._warnings_before = DivergenceWarning.issued
 
-    def step(self, replicas: Callable[[], NamedTensors]) -> None:
-        """Counts a step. If a check is due, warns once if ``replicas()`` differ. Collective."""
+    def step(self, replicas: Callable[[], NamedTensors], optimizer: torch.optim.Optimizer) -> None:
+        """Counts a step. If a check is due, warns once if ``replicas()`` differ. Collective.
+
+        The warning names a hyperparameter of the wrapped ``optimizer`` that differs, if any does.
+        """
         self.steps += 1
         if self._pending is None:
             if self._is_aligned and self.steps & (self.steps - 1):
@@ -68,18 +77,45 @@ class ReplicaCheck:
         sums = checksums.tolist()
         order = sorted(range(len(names)), key=names.__getitem__)  # the same on all ranks
         difference = describe_difference(names, sums, order, self._process_set, self._maximum)
+        values = hyperparameters_of(optimizer)
+        advice = describe_hyperparameters(values, self._process_set, self._maximum)
         if DivergenceWarning.issued == self._warnings_before:
-            warnings.warn(
-                f"DistributedOptimizer: the ranks train different models: {difference}. Call "
-                "hvd.broadcast_parameters(model, root_rank) before training and after join(), and "
-                "change parameters in the same way on all ranks. Different processors can also "
-                "round differently. Pass check_replicas=False if the difference is intended",
+            warn(
+                f"DistributedOptimizer: the ranks train different models: {difference}. "
+                f"{advice or _BROADCAST_ADVICE}. Pass check_replicas=False if the difference is "
+                "intended",
                 DivergenceWarning,
-                stacklevel=2,
             )
 
     def _maximum(self, numbers: Sequence[int]) -> list[int]:
         return allreduce_max(numbers, self._process_set, self._op_name)
+
+
+def hyperparameters_of(optimizer: torch.optim.Optimizer, owner: str = "") -> dict[str, Any]:
+    """Returns the numeric options of the groups, as ``describe_hyperparameters`` takes them.
+
+    ``owner`` is the name of the optimizer, if there may be several.
+    """
+    values = {}
+    for index, group in enumerate(optimizer.param_groups):
+        place = f"parameter group {index}" + (f" of '{owner}'" if owner else "")
+        for key in sorted(group.keys() - {"params"}, key=lambda key: (key != "lr", str(key))):
+            if (value := _as_numbers(group[key])) is not None:
+                title = "The learning rate" if key == "lr" else "The hyperparameter"
+                values[f"{title} '{key}' in {place}"] = value
+    return values
+
+
+def _as_numbers(value: Any) -> Any:
+    """Returns a Python number or a list of them, or None for any other value."""
+    if isinstance(value, torch.Tensor):
+        return _as_numbers(value.item()) if value.numel() == 1 else None
+    if isinstance(value, tuple | list):
+        items = [_as_numbers(item) for item in value]
+        return None if None in items else items
+    if isinstance(value, int):
+        return value
+    return float(value) if isinstance(value, Real) else None
 
 
 def verify_same_parameters(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import copy
-import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NoReturn
 
 import torch
 
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -137,11 +137,10 @@ class Strategy:
 
     def on_synchronize(self) -> None:
         """Handles ``optimizer.synchronize()`` without ``reduces_gradients``. Warns by default."""
-        warnings.warn(
+        warn(
             f"synchronize(): {type(self).__name__} does not reduce gradients, so .grad still holds "
             "this rank's own gradient. Remove the call",
             RuntimeWarning,
-            stacklevel=3,
         )
 
     def before_step(self) -> bool:

@@ -148,6 +148,17 @@ def test_commit_warns_about_a_rank_that_differs_by_one_bit(hvd, monkeypatch):
     training.run(5)  # does not warn again
 
 
+@pytest.mark.ranks(2)
+def test_commit_names_a_learning_rate_that_differs(hvd, monkeypatch):
+    reinit(hvd)
+    monkeypatch.setattr("hora.membership.detect.is_elastic", lambda: True)
+    training = Training(hvd, {}).run(4)
+    training.optimizer.param_groups[0]["lr"] = [0.1, 0.5][hvd.rank()]
+    message = "commit 5.*'lr' in parameter group 0 of 'optimizer' is 0.5 on rank 1 and 0.1 on"
+    with pytest.warns(DivergenceWarning, match=message):
+        training.run(5)
+
+
 def test_new_rank_joins_without_a_state(hvd, start):
     training = start()
     training.state.sync()

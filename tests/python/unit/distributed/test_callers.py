@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import sys
-import warnings
 from collections.abc import Iterator
 from typing import Any
 
@@ -119,14 +118,6 @@ def test_reentrant_checkpoint_is_recognized(is_reentrant: bool) -> None:
     layer.weight.register_hook(lambda _: results.append(callers.is_in_reentrant_checkpoint()))
     checkpoint(layer, torch.ones(1, requires_grad=True), use_reentrant=is_reentrant).backward()
     assert results == [is_reentrant]
-
-
-def test_warning_in_a_step_names_the_script() -> None:
-    names = {"__name__": "hora.example", "warn": warnings.warn, "callers": callers}
-    closure = eval("lambda: warn('slow', stacklevel=callers.stacklevel_of_script())", names)
-    with pytest.warns(UserWarning, match="slow") as caught:
-        torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step(closure)
-    assert caught[0].filename == __file__
 
 
 def test_parameter_of_a_ddp_model_is_found(group: None) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import warnings
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -15,6 +14,7 @@ from torch import optim
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 from hora import _core
+from hora._internal.script_warnings import warn
 from hora._internal.stopwatch import stopwatch
 from hora.core.ops import ReduceOp, reset_count
 from hora.errors import DivergenceWarning, MismatchError, UsageError
@@ -382,12 +382,11 @@ class ShardedUpdate(Strategy):
         digest = sum(checksum(each) for each in state.values() if isinstance(each, torch.Tensor))
         high, low = allreduce_max([digest, -digest], self._process_set, self._op_name())
         if high != -low:
-            warnings.warn(
+            warn(
                 "ShardedUpdate: the ranks have different optimizer states. Call "
                 "hvd.broadcast_optimizer_state(optimizer, root_rank) after loading a checkpoint "
                 "on one rank, and after join()",
                 DivergenceWarning,
-                stacklevel=2,
             )
 
     def _check_devices(self, parameters: Sequence[torch.Tensor]) -> None:

@@ -10,7 +10,6 @@ import dataclasses
 import functools
 import inspect
 import os
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
@@ -22,6 +21,7 @@ from torch.distributed.constants import default_pg_timeout
 from torch.distributed.distributed_c10d import _world
 
 from hora import _core, runtime
+from hora._internal.script_warnings import warn
 from hora.elastic import Recoverable, allows_new_root, attempts
 from hora.elastic.stages.replay import stages
 from hora.errors import (
@@ -330,12 +330,11 @@ def _destroy_groups_except(kept: list[dist.ProcessGroup]) -> None:
 def _warn_if_rank_differs(world: ElasticProcessGroup) -> None:
     """Warns on a new host, whose processes do not know their ranks until they join the group."""
     if world.rank() >= runtime.size():
-        warnings.warn(
+        warn(
             f"hvd.elastic.run: this process has joined as rank {runtime.rank()} of "
             f"{runtime.size()}, but its setup code ran as rank {world.rank()} of {world.size()}. A "
             "sampler that was created there reads the wrong shard. Create it inside the training "
             "function, or use ElasticSampler",
-            stacklevel=2,
         )
 
 

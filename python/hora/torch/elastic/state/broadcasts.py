@@ -5,13 +5,13 @@ Each process set trains its own model, so an entry is never copied outside its s
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
 
 from hora import runtime
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.elastic.state.contents import Contents, naming_misfit
@@ -95,13 +95,12 @@ def complete_positions(contents: Contents, root: int, holders: Collection[int], 
         if runtime.rank() == 0 and entry.has_fixed_shard:
             start = f"the position of rank {root}" if is_copied else "their initial position"
             others = f", and ranks {new} start from {start}" if new else ""
-            warnings.warn(
+            warn(
                 f"cannot redistribute the data of '{entry.name}': the commit is from {size} ranks, "
                 f"and the job has {runtime.size()}. Ranks {list(holders)} continue from their own "
                 f"positions{others}. Samples may be skipped or repeated, and no rank takes over "
                 "the shard of a missing rank. To prevent this, use ElasticSampler, or set --min-np "
                 "to the full size and use keep_on_another_host()",
-                stacklevel=2,
             )
 
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
 from hora.core.plain_data import leaves
 from hora.errors import UsageError
@@ -263,11 +263,10 @@ class Contents:
         for name, keys in self._loadable_keys.items():
             if added := data[name].keys() - keys:
                 keys.update(added)
-                warnings.warn(
+                warn(
                     f"commit: '{name}' has gained {', '.join(sorted(added))} during training, so "
                     "a new process may be unable to load this commit. Create all parameters and "
                     "buffers before the training function; a buffer may start as None",
-                    stacklevel=5,
                 )
 
     def compare_names(self, data: Mapping[str, Any]) -> tuple[list[str], list[str]]:

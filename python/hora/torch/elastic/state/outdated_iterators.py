@@ -5,12 +5,13 @@ A loaded position takes effect when a pass starts, so such an iterator would ign
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Mapping
 from typing import Any
 
 from torch.utils.data import DataLoader
+
+from hora._internal.script_warnings import warn
 
 _loaded: dict[str, Any] = {}  # by name: the datasets and samplers of the last load
 _checked: weakref.WeakSet[Any] = weakref.WeakSet()  # the iterators created or read since then
@@ -39,9 +40,8 @@ def check_iterator(iterator: Any) -> None:
     batches = iterator._index_sampler
     sources = set(map(id, (iterator._dataset, batches, getattr(batches, "sampler", None))))
     if name := next((name for name, item in _loaded.items() if id(item) in sources), None):
-        warnings.warn(
+        warn(
             f"'{name}' has returned to a commit, but this iterator was created before that and "
             "continues from its own position. Samples may be skipped or repeated. Call "
             "iter(loader) inside the training function",
-            stacklevel=3,
         )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import warnings
 from collections.abc import Iterable, Iterator
 from functools import partial
 from types import SimpleNamespace
@@ -14,6 +13,7 @@ import torch
 from torch.utils.data import DistributedSampler as TorchSampler
 from torch.utils.data import IterableDataset
 
+from hora._internal.script_warnings import warn
 from hora.data import DistributedSampler
 from hora.torch.elastic.state import loader_passes
 from hora.torch.elastic.state.entries import Entry, Extra, PerRankEntry
@@ -48,11 +48,10 @@ class PositionEntry(PerRankEntry):
     def capture(self) -> tuple[Any, Extra]:
         """Returns the position, whether a loader is in a pass, and the epoch of a sampler."""
         if loader_passes.is_read_by_workers(self.value):
-            warnings.warn(
+            warn(
                 f"commit: a DataLoader with workers reads '{self.name}', so its state_dict is not "
                 "the position of the training, and a failure would repeat or skip samples. Put a "
                 "StatefulDataLoader of torchdata in the state, or use num_workers=0",
-                stacklevel=1,
             )
         extra: Extra = {"is_in_pass": loader_passes.is_in_pass(self.value)}
         if isinstance(self.value, TorchSampler):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import warnings
 import weakref
 from typing import Any
 
 from hora import runtime
+from hora._internal.script_warnings import warn
 from hora.core.ops import reset_count
 from hora.torch_patches.loader_iterator import patch_loader_iterator
 
@@ -39,10 +39,9 @@ def _check_sampler(iterator: Any) -> None:
     own = getattr(sampler, "rank", -1), getattr(sampler, "num_replicas", -1)
     follows_group = getattr(sampler, "_place", None) is not None  # as hora's samplers do
     if own != current and own in _positions and not follows_group:
-        warnings.warn(
+        warn(
             f"this loader's {type(sampler).__name__} was created for rank {own[0]} of {own[1]}, "
             f"but the process is now rank {current[0]} of {current[1]}, so each epoch skips or "
             "repeats samples. Create the sampler and the loader inside the training function, or "
             "use ElasticSampler",
-            stacklevel=3,
         )

@@ -7,9 +7,10 @@ it, because that batch belongs to a new pass.
 from __future__ import annotations
 
 import inspect
-import warnings
 import weakref
 from typing import Any, NamedTuple
+
+from hora._internal.script_warnings import warn
 
 
 class _SavedPass(NamedTuple):
@@ -38,11 +39,10 @@ def check_saved_pass(iterator: Any) -> None:
         saved = _saved.pop(loader)
         is_continued = iterator._num_yielded == saved.batches and saved.iterator() is iterator
         if not is_continued and saved.call_site not in _known_call_sites:
-            warnings.warn(
+            warn(
                 f"'{saved.name}' has started a new pass, but the commit at {saved.call_site} saved "
                 "the previous pass as unfinished, so a recovery from that commit would resume it. "
                 "If the pass has ended at that commit, delete the result of iter(loader) first",
-                stacklevel=1,
             )
         _known_call_sites.add(saved.call_site)
 

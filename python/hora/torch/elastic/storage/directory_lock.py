@@ -11,9 +11,9 @@ import fcntl
 import os
 import secrets
 import struct
-import warnings
 from pathlib import Path
 
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
@@ -41,10 +41,9 @@ class DirectoryLocks:
             fcntl.lockf(fd, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, self.job)
             other = _find_holder(fd, 0, self.job) or _find_holder(fd, self.job + 1, 0)
         except OSError as error:
-            warnings.warn(
+            warn(
                 f"keep_in: cannot lock {directory} ({error.strerror}). Make sure that no other job "
                 "uses this directory",
-                stacklevel=2,
             )
         self._descriptors[directory] = fd
         if other:

@@ -17,12 +17,12 @@ import mmap
 import os
 import re
 import threading
-import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
+from hora._internal.script_warnings import warn
 from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.core.plain_data import leaves
 from hora.torch.operations.tensors import dense
@@ -93,7 +93,7 @@ class DiskCheckpoint:
             try:
                 state = _read(path)
             except _DAMAGE as error:
-                warnings.warn(f"{path} is damaged and was skipped: {error}", stacklevel=2)
+                warn(f"{path} is damaged and was skipped: {error}")
                 self._is_loadable[number] = False
                 self.damaged += [path] if _starts_like_checkpoint(path) else []
                 continue
@@ -156,7 +156,7 @@ class DiskCheckpoint:
     def report_errors(self) -> None:
         """Issues a warning for each write that has failed since the last call."""
         while self._errors:
-            warnings.warn(f"cannot write a checkpoint: {self._errors.pop(0)}", stacklevel=2)
+            warn(f"cannot write a checkpoint: {self._errors.pop(0)}")
 
     def wait(self) -> None:
         """Blocks until all started writes have finished."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
 import torch
 
+from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 
 Groups = int | Sequence[Sequence[torch.Tensor]] | None
@@ -17,10 +17,9 @@ def resolve_groups(groups: Groups, num_groups: int) -> Groups:
     """Returns ``groups``, or the deprecated ``num_groups`` if ``groups`` is None."""
     if not num_groups:
         return groups
-    warnings.warn(
+    warn(
         "num_groups has been replaced by groups, which takes the same number",
         DeprecationWarning,
-        stacklevel=3,
     )
     return num_groups if groups is None else groups
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 
 import torch
 
+from hora._internal.script_warnings import warn
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE, is_in_ddp
 
@@ -50,7 +50,7 @@ class UsageWarnings:
             self._summed = next((weakref.ref(x) for x in gradients if x is not None), None)
         while self._messages:
             message = f"DistributedOptimizer: {self._messages.pop(0)}"
-            warnings.warn(message, RuntimeWarning, stacklevel=1)
+            warn(message, RuntimeWarning)
 
     def forget_result(self) -> None:
         """Records that the reduced gradients were applied or cleared."""
