@@ -33,7 +33,8 @@ class DistributedDataLoader(DataLoader[T_co]):
     Without ``load_state_dict``, the pass after a ``break`` starts the next epoch.
 
     Args:
-        dataset: A map-style dataset, the same on all ranks.
+        dataset: A map-style dataset, the same on all ranks. If it contains a ``Subset`` whose
+            indices differ, as after an unseeded ``random_split``, the first pass issues a warning.
         batch_size: Samples per batch on each rank. A global batch is ``hvd.size()`` times as large.
         shuffle: Use a different order in each epoch. The order is the same on all ranks.
         seed: Seed of the order.
@@ -116,10 +117,14 @@ class DistributedDataLoader(DataLoader[T_co]):
         self._order.set_epoch(epoch)
         rewind = self._order.bookmark()
         has_advanced = False
+        if subset_check := self._order._subset_check:
+            subset_check.publish(self._order.dataset)
         try:
             for index, batch in enumerate(self._batches()):
                 if index == 1:
                     has_advanced = self._advance_epoch(epoch)
+                    if subset_check:
+                        subset_check.read_report()
                 rewind()  # another pass may have started in the meantime
                 self._order.record((index + 1) * self._recorded_size)
                 yield batch

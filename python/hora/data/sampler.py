@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import Sampler
 
 from hora import runtime
+from hora.data.subset_check import SubsetCheck
 from hora.data.weighted_sampling import WeightedDraw, per_sample_tensor, stratified_order
 from hora.errors import UsageError
 
@@ -31,7 +32,8 @@ class DistributedSampler(Sampler[int]):
     and their order, but not the sharding.
 
     Args:
-        dataset: Any object with a length.
+        dataset: Any object with a length. If it contains a ``Subset`` whose indices differ between
+            the ranks, as after an unseeded ``random_split``, the first pass issues a warning.
         num_replicas: Number of ranks. Defaults to ``hvd.size()``.
         rank: This sampler's rank. Defaults to ``hvd.rank()``. If ``rank`` and ``num_replicas`` are
             both None, the sampler follows changes of an elastic group.
@@ -56,6 +58,7 @@ class DistributedSampler(Sampler[int]):
     _place: tuple[int, int] | None = None  # last (size, rank) of the group; None if set explicitly
     _draw: WeightedDraw | None = None
     _classes: torch.Tensor | None = None
+    _subset_check: SubsetCheck | None = None
     # For elastic states: whether a pass is in progress, and what to call when the next one starts.
     _is_in_pass = False
     _on_next_pass: Callable[[], None] | None = None
@@ -109,6 +112,7 @@ class DistributedSampler(Sampler[int]):
         self.drop_last = drop_last
         self.even = even
         self.epoch = 0
+        self._subset_check = SubsetCheck.create(dataset)
 
     def __len__(self) -> int:
         self._follow_group()
@@ -121,6 +125,8 @@ class DistributedSampler(Sampler[int]):
 
     def __iter__(self) -> Iterator[int]:
         self._follow_group()
+        if self._subset_check and self._shards_over_all_ranks():
+            self._subset_check.publish(self.dataset)
         callback, self._on_next_pass = self._on_next_pass, None
         if callback is not None:
             callback()
@@ -133,6 +139,10 @@ class DistributedSampler(Sampler[int]):
                 yield order[(first + step * self.num_replicas) % len(order)]
         finally:
             self._is_in_pass = False
+
+    def _shards_over_all_ranks(self) -> bool:
+        """Returns whether all ranks share the dataset. Smaller groups may each have their own."""
+        return runtime.is_initialized() and self.num_replicas == runtime.size()
 
     def _has_started_pass(self) -> bool:
         """Returns whether a pass has started. A loader may exhaust the iterator in advance."""
