@@ -124,48 +124,7 @@ def test_self_test_passes_although_nccl_starts_slowly():
 
 # --- Killed ranks ---
 
-# The last rank enqueues an allreduce behind a held kernel, and dies. The other ranks have enqueued
-# the allreduce too, so their streams wait until hora aborts the communicator.
-TRAINING = """
-import os, signal, sys, time, torch, cuda_simulator, hora.torch as hvd
-
-hvd.init()
-device = hvd.set_device()
-torch.manual_seed(0)
-model = torch.nn.Linear(4, 4).to(device)
-optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
-state = hvd.elastic.TorchState(model, optimizer, step=0)
-inputs, marker = torch.zeros(2, 4, device=device), os.environ["MARKER"]
-
-def die_once_during_an_allreduce():
-    values = torch.ones(4, device=device)
-    dies = hvd.rank() == hvd.size() - 1 and not os.path.exists(marker)
-    if dies:
-        open(marker, "w").close()
-        cuda_simulator.hold(torch.cuda.current_stream())
-    batches = hvd.metrics()["batches"]
-    handle = hvd.allreduce_async_(values, name="last")
-    if dies:
-        while hvd.metrics()["batches"] == batches:
-            time.sleep(0.01)
-        os.kill(os.getpid(), signal.SIGKILL)
-    handle.wait().tolist()
-
-@hvd.elastic.run
-def train(state):
-    while state.step < 4:
-        optimizer.zero_grad()
-        model(inputs + hvd.rank() + state.step).square().mean().backward()
-        optimizer.step()
-        if state.step == 2:
-            die_once_during_an_allreduce()
-        state.step += 1
-        state.commit()
-
-train(state)
-if hvd.rank() == 0:
-    print(model.weight.tolist())
-"""
+TRAINING = Path(__file__).with_name("killed_rank_program.py").read_text()
 
 
 @pytest.mark.parametrize(("ranks", "backend"), [(3, "nccl"), (2, "staged")])
@@ -220,35 +179,7 @@ def train_in_one_process(ranks: int, steps: int = 4) -> torch.Tensor:
 
 # --- GPUs that lag behind their hosts ---
 
-# The GPU of the last rank stops before the allreduce of one step. The hosts may run ahead.
-LAGGING = """
-import os, signal, threading, torch, cuda_simulator, hora.torch as hvd
-
-hvd.init()
-device = hvd.set_device()
-torch.manual_seed(0)
-model = torch.nn.Linear(4, 4).to(device)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-optimizer = hvd.DistributedOptimizer(optimizer, check_replicas=False)  # step 2 would wait
-inputs, stream = torch.zeros(2, 4, device=device), torch.cuda.current_stream()
-path, is_last = os.environ["FILE"], hvd.rank() == hvd.size() - 1
-
-def train_step(step, lags):
-    if lags:
-        cuda_simulator.hold(stream)
-    optimizer.zero_grad()
-    model(inputs + hvd.rank() + step).square().mean().backward()
-    optimizer.step()
-
-def after(seconds, function, *arguments):
-    timer = threading.Timer(seconds, function, arguments)
-    timer.daemon = True
-    timer.start()
-
-def finish_kernel():
-    torch.cuda.set_device(device)
-    cuda_simulator.release(stream)
-"""
+LAGGING = Path(__file__).with_name("lagging_gpu_program.py").read_text()
 
 SAVE_AT_THE_END = """
 for step in range(4):
@@ -261,6 +192,8 @@ if hvd.rank() == 0:
 
 # Without a shared snapshot, as after the loss of a host, each rank resumes from its own commit.
 COMMIT_EACH_STEP = """
+import signal
+
 state = hvd.elastic.TorchState(model, optimizer, step=0)
 state.keep_per_rank("model", "optimizer")
 
@@ -308,44 +241,7 @@ def test_elastic_job_neither_saves_nor_commits_a_step_whose_allreduce_was_aborte
     torch.testing.assert_close(torch.load(tmp_path / "state.own"), expected)
 
 
-# PyTorch's NCCL backend times out and aborts, and all ranks stay alive. Only rank 0 reads its GPU.
-TRAINER = """
-import datetime, os, sys, threading, torch, torch.distributed as dist, cuda_simulator
-from hora.recovery.fingerprints import DataDigest
-from hora.recovery.script_position import Position
-from hora.recovery.training_call import TrainingCall
-
-dist.init_process_group("hora")
-rank = dist.get_rank()
-torch.cuda.set_device(rank)
-call = TrainingCall({}, Position({}, is_seeded=True, is_ambiguous=False), torch.nn.Identity())
-call.data = DataDigest(is_complete=True)
-values = torch.ones(1, device="cuda")
-if call.checkpoint:
-    if rank == 0:
-        print(torch.load(call.checkpoint / "values").item(), flush=True)
-    dist.barrier(call._store._group)
-    os._exit(0)
-
-def save(directory):
-    if rank == 0:
-        torch.save(values.cpu(), directory / "values")
-
-call.begin(0)
-dist.all_reduce(values)
-call.on_step_boundary(1, save)
-dist.set_timeout(datetime.timedelta(seconds=1))
-if rank == 1:
-    cuda_simulator.hold(torch.cuda.current_stream())
-dist.all_reduce(values.fill_(3))
-try:
-    call.on_step_boundary(2, save)
-except RuntimeError as error:
-    print(error, file=sys.stderr, flush=True)
-if rank == 1:
-    threading.Event().wait()  # rank 0 finishes its commit, and then fails the job
-os._exit(1)
-"""
+TRAINER = Path(__file__).with_name("aborted_trainer_program.py").read_text()
 
 
 def test_trainer_does_not_commit_a_step_whose_allreduce_was_aborted():

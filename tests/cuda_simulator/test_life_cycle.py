@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from cuda_simulator.test_jobs import DEADLINE_S, TRAINING, run, train_in_one_process
-from cuda_simulator.test_nccl_rules import FUNCTIONS
 
 ROOT = Path(__file__).parents[2]
 UNAVAILABLE = 77  # an exit status of real_nccl/run
@@ -55,93 +54,20 @@ def completed_calls(folder: Path) -> Counter[str]:
 
 # --- Calls that block the host, in both libraries ---
 
-# Rank 1 makes each call late: after a delay, or after the call of rank 0 has returned.
-BLOCKING_CALLS = """
-import mmap, time
-
-nccl = CDLL(os.environ.get("HORA_NCCL_LIBRARY"))
-reader, writer = os.pipe()
-arrivals = mmap.mmap(-1, 1)
-rank = int(os.fork() == 0)
-os.close((reader, writer)[rank])
-api.cudaSetDevice(rank)
-buffer, count, calls = create(api.cudaMalloc, c_size_t(64)), c_size_t(4), 0
-
-def new_communicator():
-    unique_id = UniqueId()
-    if rank == 0:
-        assert nccl.ncclGetUniqueId(byref(unique_id)) == 0
-        os.write(writer, unique_id)
-    else:
-        os.readv(reader, [unique_id])
-    return create(nccl.ncclCommInitRankConfig, 2, unique_id, rank, None)
-
-def waits_for_peer(call):
-    global calls
-    calls += 1
-    if rank == 1:
-        time.sleep(0.2)
-        arrivals[0] += 1
-    assert call() == 0 and arrivals[0] >= calls
-
-def returns_alone(call):
-    assert rank == 0 or os.read(reader, 1)
-    assert call() == 0
-    assert rank == 1 or os.write(writer, b".")
-
-def collective():
-    return nccl.ncclAllReduce(buffer, buffer, count, 7, 0, first, None)
-
-def message():
-    return (nccl.ncclSend, nccl.ncclRecv)[rank](buffer, count, 7, 1 - rank, first, None)
-
-first, second, third = (new_communicator() for _ in range(3))
-for operation in collective, message:
-    waits_for_peer(operation)
-    returns_alone(operation)
-waits_for_peer(lambda: nccl.ncclCommFinalize(first))
-returns_alone(lambda: nccl.ncclCommDestroy(first))
-waits_for_peer(lambda: nccl.ncclCommDestroy(second))
-returns_alone(lambda: nccl.ncclCommAbort(third))
-assert rank == 1 or os.wait()[1] == 0
-"""
+BLOCKING_CALLS = Path(__file__).with_name("blocking_calls_program.py").read_text()
 
 
 def test_first_launch_and_finalization_wait_for_the_peer(each_nccl: Command) -> None:
-    result = run(FUNCTIONS + BLOCKING_CALLS, *each_nccl)
+    result = run(BLOCKING_CALLS, *each_nccl)
     assert (result.returncode, result.stderr) == (0, "")
 
 
 # --- Jobs ---
 
 PREAMBLE = f"""
-import sys; sys.path.append({str(ROOT / "tests/python/support")!r})
-import atexit, contextlib, os, pathlib, signal, threading
-from waiting import wait_until
-
-def has_exited(pid):
-    with contextlib.suppress(OSError):
-        return "(zombie)" in pathlib.Path("/proc", str(pid), "status").read_text()
-    return True
-
-def has_nccl_threads():
-    names = set()
-    for thread in pathlib.Path("/proc/self/task").iterdir():
-        with contextlib.suppress(OSError):  # the thread has ended
-            names.add((thread / "comm").read_text().strip())
-    names.discard("NCCL RAS")  # belongs to the process, not to a communicator
-    return any("nccl" in name.lower() for name in names)
-
-@atexit.register  # runs after hora's exit hooks
-def check_threads():
-    wait_until(lambda: not has_nccl_threads(), "NCCL's threads to end", timeout_s=20)
-    print("no thread is inside NCCL", file=sys.stderr)
-
-import torch, hora.torch as hvd
-
-def check_allreduce(members=hvd.global_process_set):
-    values = torch.ones(4, device=hvd.set_device())
-    assert hvd.allreduce(values, op=hvd.Sum, process_set=members).tolist() == [members.size()] * 4
+import os, signal, sys, threading
+sys.path.append({str(ROOT / "tests/python/support")!r})
+{Path(__file__).with_name("thread_check_program.py").read_text()}
 """
 
 

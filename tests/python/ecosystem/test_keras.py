@@ -41,93 +41,8 @@ for steps in (False, True):
     assert (model.get_weights()[0] != before).all() == steps
 numpy.testing.assert_array_equal(*hvd.allgather(model.get_weights()[0][None]))
 """
-# Rank 1 dies in the middle of the second epoch, once. Its gradient is 3, and that of rank 0 is 1.
-ELASTIC = """
-import os, signal, sys
-import hora.keras as hvd, keras, numpy
-hvd.init()
-model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False)])
-model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(1.0, momentum=0.5)), "mae")
-marker = sys.argv[1] + "/killed"
-model.set_weights([numpy.full((1, 1), 100 * os.path.exists(marker))])
-state = hvd.elastic.KerasState(model, epoch=0, held=[model.weights[0]])
-assert hvd.elastic.run(lambda state: state.model)(state) is model  # the replacement skips this
-assert model.get_weights()[0].item() == 0
-
-def die(batch, logs):
-    if (hvd.rank(), state.epoch, batch) == (1, 1, 1) and not os.path.exists(marker):
-        open(marker, "w").close()
-        os.kill(os.getpid(), signal.SIGKILL)
-
-@hvd.elastic.run
-def train(state):
-    callbacks = [
-        keras.callbacks.LambdaCallback(on_train_batch_begin=die),
-        hvd.elastic.UpdateEpochStateCallback(state),
-        hvd.elastic.CommitStateCallback(state, batches_per_commit=100),
-    ]
-    inputs, targets = numpy.full((2, 1), 1 + 2 * hvd.rank()), numpy.full((2, 1), -1000)
-    model.fit(inputs, targets, 1, 3, 0, callbacks, initial_epoch=state.epoch)
-
-train(state)
-assert state.held[0] is model.weights[0]
-expected = -sum(4 * (1 - 0.5**step) for step in range(1, 7))
-assert os.path.exists(marker)
-assert hvd.allgather(model.get_weights()[0][0]).tolist() == [expected] * 2
-"""
-# Each step adds 2 to the weight. Rank 1 dies once in each of the stages 2, 3 and 5.
-STAGES = """
-import os, signal, sys
-import hora.keras as hvd, hora.tensorflow, keras, numpy, tensorflow as tf
-hvd.init()
-
-def reach(stage, epoch):
-    marker = f"{sys.argv[1]}/killed{stage}"
-    if (hvd.rank(), epoch) == (1, 1) and stage in (2, 3, 5) and not os.path.exists(marker):
-        open(marker, "w").close()
-        os.kill(os.getpid(), signal.SIGKILL)
-
-def make_state():
-    layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
-    model = keras.Sequential([keras.Input((1,)), layer])
-    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(1.0)), "mae")
-    return hvd.elastic.KerasState(model, epoch=0)
-
-@hvd.elastic.run
-def fit(state, stage):
-    callbacks = [
-        keras.callbacks.LambdaCallback(on_epoch_begin=lambda epoch, _: reach(stage, epoch)),
-        hvd.elastic.UpdateEpochStateCallback(state),
-        hvd.elastic.CommitStateCallback(state, batches_per_commit=100),
-    ]
-    inputs, targets = numpy.full((1, 1), 1 + 2 * hvd.rank()), numpy.full((1, 1), 1000)
-    return state.model.fit(inputs, targets, 1, 2, 0, callbacks, initial_epoch=state.epoch)
-
-@tf.function
-def add(variable):
-    variable.assign_add(hora.tensorflow.allreduce(tf.ones(()), op=hvd.Sum))
-
-@hvd.elastic.run
-def count(state, stage):
-    while state.epoch < 2:
-        reach(stage, state.epoch)
-        add(state.variables[0])
-        state.epoch += 1
-        state.commit()
-
-found, first = [], make_state()
-for stage in (1, 2, 3):
-    state = first if stage < 3 else make_state()
-    state.epoch = 0
-    assert fit(state, stage).model is state.model
-    found += [state.model.get_weights()[0].item(), int(state.optimizer.iterations)]
-state = hora.tensorflow.elastic.TensorFlowState([tf.Variable(0.0)], epoch=0)
-for stage in (4, 5):
-    state.epoch = 0
-    count(state, stage)
-    found.append(float(state.variables[0]))
-assert found == [4, 2, 8, 4, 4, 2, 4, 8], found
-"""
+ELASTIC = str(Path(__file__).with_name("keras_elastic_program.py"))
+STAGES = str(Path(__file__).with_name("keras_stages_program.py"))
 RESUMED = """
 import hora.keras as hvd, keras, numpy
 hvd.init()
@@ -236,16 +151,14 @@ def test_api_on_two_ranks_with_keras_2(tmp_path, monkeypatch):
 )
 def test_elastic_fit_matches_an_uninterrupted_run(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
-    (tmp_path / "elastic.py").write_text(ELASTIC)
-    run((*HORARUN[:-1], "--min-np", "2", sys.executable), str(tmp_path / "elastic.py"), tmp_path)
+    run((*HORARUN[:-1], "--min-np", "2", sys.executable), ELASTIC, tmp_path)
 
 
 @needs("keras", "tensorflow")
 @pytest.mark.timeout(400)
 def test_stages_of_keras_and_tensorflow_states_recover(tmp_path, monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "tensorflow")
-    (tmp_path / "stages.py").write_text(STAGES)
-    run((*HORARUN[:-1], "--min-np", "2", sys.executable), str(tmp_path / "stages.py"), tmp_path)
+    run((*HORARUN[:-1], "--min-np", "2", sys.executable), STAGES, tmp_path)
     assert len(list(tmp_path.glob("killed*"))) == 3
 
 

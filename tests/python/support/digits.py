@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import functools
 import importlib.util
+import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -20,37 +21,7 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "02_digits_mlp.py"
 TOLERANCE = 1e-5
 _SETTINGS = {"epochs": 2, "batch_size": 64, "lr": 0.05, "momentum": 0.9, "seed": 1}
 
-# argv: example, folder, backends. The data comes from a file, because importing scikit-learn takes
-# longer than the training.
-_PROGRAM = f"""
-import argparse, importlib.util, os, sys, types
-import numpy, torch
-import hora.torch as hvd
-example, folder, *configs = sys.argv[1:]
-stored = numpy.load(f"{{folder}}/digits.npz")
-made_up = types.SimpleNamespace(load_digits=lambda: types.SimpleNamespace(**stored))
-sys.modules["sklearn"] = sys.modules["sklearn.datasets"] = made_up
-spec = importlib.util.spec_from_file_location("digits", example)
-digits = sys.modules["digits"] = importlib.util.module_from_spec(spec)
-spec.loader.exec_module(digits)
-del sys.modules["sklearn"], sys.modules["sklearn.datasets"]
-# Optimizers import torch._dynamo, which takes longer than the training, so stub it.
-torch._dynamo = sys.modules.setdefault("torch._dynamo", types.SimpleNamespace(
-    disable=lambda function, *_, **__: function, graph_break=lambda: None, reset=lambda: None))
-torch.set_num_threads(1)
-for config in configs:
-    os.environ["HORA_BACKEND"], _, plane = config.partition("/")
-    if plane or "tcp" in config:  # library backends have no security mode
-        os.environ["HORA_DATA_PLANE"] = plane or "tls"
-    else:
-        os.environ.pop("HORA_DATA_PLANE", None)
-    hvd.init()
-    together = digits.train_together(argparse.Namespace(**{_SETTINGS!r}))
-    parameters = [parameter.detach() for parameter in together.model.parameters()]
-    name = config.replace("/", "-")
-    torch.save(parameters, f"{{folder}}/{{name}}.{{hvd.rank()}}.pt")
-    hvd.shutdown()
-"""
+_PROGRAM = str(Path(__file__).with_name("digits_program.py"))
 
 
 def training_words(folder: Path, *configs: str, python: str = sys.executable) -> list[str]:
@@ -62,7 +33,7 @@ def training_words(folder: Path, *configs: str, python: str = sys.executable) ->
 
     digits = load_digits()
     numpy.savez(folder / "digits.npz", data=digits.data, target=digits.target)
-    return [python, "-c", _PROGRAM, str(EXAMPLE), str(folder), *configs]
+    return [python, _PROGRAM, str(EXAMPLE), str(folder), json.dumps(_SETTINGS), *configs]
 
 
 def check_training(folder: Path, ranks: int, *configs: str) -> None:

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from fork_server import forked_python
@@ -226,56 +227,13 @@ def test_allreduce_across_two_hosts(tmp_path):
     assert (out, second_out) == ("0 of 2: 3\n", "1 of 2: 3\n")
 
 
-_FORKS = """
-import multiprocessing, sys, threading
-import torch
-import torch.distributed as dist
-import hora.torch.distributed
-from hora.errors import NotInitializedError, PeerFailedError
-
-def run_rank(rank, name, exit_code):
-    try:
-        dist.all_reduce(torch.ones(1))
-        sys.exit("the child has used its parent's group")
-    except NotInitializedError:
-        dist.destroy_process_group()
-    where = f"file://{sys.argv[1]}/{name}"
-    dist.init_process_group("hora", init_method=where, rank=rank, world_size=2)
-    if rank == 0:
-        def send():
-            if name == "thread":  # outlives the function
-                threading.main_thread().join()
-            dist.send(torch.ones(1), 1)
-
-        threading.Thread(target=send).start() if name == "thread" else send()
-        return None if exit_code is None else sys.exit(exit_code)
-    sender_has_exited.wait()
-    message = torch.zeros(1)
-    try:
-        if exit_code:
-            dist.barrier()
-        dist.recv(message, 0)
-        print(name, message.item(), flush=True)
-    except PeerFailedError:
-        print(name, "peer failed", flush=True)
-
-dist.init_process_group("hora", store=dist.HashStore(), rank=0, world_size=1)
-fork = multiprocessing.get_context("fork")
-for case in (("returns", None), ("exits", 0), ("thread", None), ("fails", 3)):
-    sender_has_exited = fork.Event()
-    sender, receiver = (fork.Process(target=run_rank, args=(rank, *case)) for rank in range(2))
-    sender.start(), receiver.start()
-    sender.join()
-    sender_has_exited.set()
-    receiver.join()
-dist.all_reduce(torch.ones(1))
-"""
+_FORKS = str(Path(__file__).with_name("forked_ranks_program.py"))
 
 
 def test_forked_ranks_form_a_group_and_leave_it_when_they_return(tmp_path):
     """The parent has a group of its own, and no rank calls destroy_process_group at its end."""
     done = subprocess.run(
-        [sys.executable, "-c", _FORKS, str(tmp_path)],
+        [sys.executable, _FORKS, str(tmp_path)],
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
     assert done.stdout == "returns 1.0\nexits 1.0\nthread 1.0\nfails peer failed\n", done.stderr

@@ -155,34 +155,7 @@ def test_horarun_rejects_the_switch_if_pytorch_would_not_load_hora():
     assert "Unset TORCH_DEVICE_BACKEND_AUTOLOAD" in done.stderr
 
 
-_ON_TWO_HOSTS = """
-import os, torch, torch.distributed as dist
-
-def report(case, group):
-    total = torch.ones(100_000)
-    dist.all_reduce(total, group=group)
-    backend = group._get_backend(torch.device("cpu"))
-    print(case, type(backend).__module__.partition(".")[0], int(total.min()))
-
-dist.init_process_group("gloo")
-rank, store = dist.get_rank(), dist.distributed_c10d._get_default_store()
-report("world", dist.group.WORLD)
-# Ranks with different security modes cannot form a group, and the error shows both modes.
-for backend, mode in (("gloo", "auth"), ("gloo", "tls"), ("hora", "auth")):
-    if rank == 1:
-        os.environ["HORA_DATA_PLANE"] = mode
-    try:
-        if mode == "auth":
-            group = dist.new_group([0, 1], backend=backend)
-            if rank < 2:
-                report(f"{backend} {mode}", group)
-        elif rank < 2:  # unlike a subgroup, this group always has a rendezvous
-            dist.ProcessGroupGloo(dist.PrefixStore("own", store), rank, 2)
-    except RuntimeError as error:
-        print(backend, mode, error)
-os.environ.pop("HORA_DATA_PLANE", None)
-dist.barrier()
-"""
+_ON_TWO_HOSTS = str(Path(__file__).with_name("data_planes_program.py"))
 
 
 @pytest.fixture(scope="module")
@@ -193,7 +166,7 @@ def on_two_hosts(two):
         "WORLD_SIZE": "3", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1",
     }  # fmt: skip
     ranks = [
-        two.start(host, [forked_python(), "-c", _ON_TWO_HOSTS], environ | {"RANK": str(rank)})
+        two.start(host, [forked_python(), _ON_TWO_HOSTS], environ | {"RANK": str(rank)})
         for rank, host in enumerate(("h1", "h2", "h1"))
     ]
     outputs = [rank.communicate(timeout=DEADLINE_S) for rank in ranks]
@@ -213,44 +186,12 @@ def test_data_plane_defaults_to_auth_only_in_groups_that_replace_gloo(on_two_hos
     assert "HORA_DATA_PLANE=auth, rank 0 on h1 with tls" in named_hora
 
 
-_IN_A_CONTAINER = """
-import datetime, os, socket, sys, torch, torch.distributed as dist
-from hora.torch.distributed import HoraProcessGroup
-
-folder, rank, address = sys.argv[1], int(sys.argv[2]), sys.argv[3]
-resolve = socket.getaddrinfo
-
-
-def resolve_own_name(host, *args, **kwargs):
-    return resolve(address if host == f"container{rank}" else host, *args, **kwargs)
-
-
-def add_up(group):
-    total = torch.ones(100_000)
-    group.allreduce([total]).wait()
-    is_gloo = type(group) is dist.ProcessGroupGloo or (
-        type(group) is dist.ProcessGroup and not isinstance(group, HoraProcessGroup)
-    )
-    print("gloo" if is_gloo else "hora", int(total.min()))
-
-
-timeout = datetime.timedelta(seconds=60)
-socket.gethostname = lambda: f"container{rank}"
-# No name resolves, so the devices must select the interface.
-for name, device in (("interface", "eth0"), ("hostname", address)):
-    options = dist.ProcessGroupGloo._Options()
-    options._timeout = timeout
-    options._devices = [dist.ProcessGroupGloo.create_device(**{name: device})]
-    add_up(dist.ProcessGroupGloo(dist.FileStore(f"{folder}/{name}"), rank, 2, options))
-socket.getaddrinfo = resolve_own_name
-dist.init_process_group("gloo", f"file://{folder}/world", timeout, 2, rank)
-add_up(dist.group.WORLD)
-"""
+_IN_A_CONTAINER = str(Path(__file__).with_name("container_program.py"))
 
 
 def test_hosts_that_cannot_resolve_each_other_meet_through_a_file(two, tmp_path):
     environ = {"HORA_REPLACE_GLOO": "1", "GLOO_SOCKET_IFNAME": "", "OMP_NUM_THREADS": "1"}
-    command = [forked_python(), "-c", _IN_A_CONTAINER, str(tmp_path)]
+    command = [forked_python(), _IN_A_CONTAINER, str(tmp_path)]
     ranks = [
         two.start(host, [*command, str(rank), two.address(host)], environ)
         for rank, host in enumerate(("h1", "h2"))

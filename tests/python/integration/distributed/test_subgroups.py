@@ -13,50 +13,13 @@ pytest.importorskip("torch")
 
 DEADLINE_S = 200
 pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
-# The ranks are forked, so that they import torch once and no launcher ends them after a failure.
-_PROGRAM = """
-import datetime, multiprocessing, os, signal, sys
-import torch
-import torch.distributed as dist
-
-def total(group=None):
-    value = torch.ones(1)
-    dist.all_reduce(value, group=group)
-    return int(value)
-
-def error_of(group):
-    try:
-        total(group)
-    except RuntimeError as error:
-        return f"{{type(error).__name__}}: {{error}}"
-    raise AssertionError("the allreduce has succeeded")
-
-def count(kind):
-    return len(os.listdir(f"/proc/self/{{kind}}"))
-
-{main}
-
-def start(rank):
-    store = dist.FileStore(sys.argv[0] + ".store", -1)
-    timeout = datetime.timedelta(seconds=60)
-    dist.init_process_group({backend!r}, store=store, rank=rank, world_size={size}, timeout=timeout)
-    main(rank, store)
-
-import hora.torch.distributed.factory
-fork = multiprocessing.get_context("fork")
-ranks = [fork.Process(target=start, args=(rank,), daemon=True) for rank in range({size})]
-for process in ranks:
-    process.start()
-for process in ranks:
-    process.join(90)
-print([process.exitcode for process in ranks])
-"""
+_PROGRAM = Path(__file__).with_name("subgroup_program.py").read_text()
 
 
 def run(tmp_path: Path, main: str, exit_codes: list[int], backend: str = "hora") -> None:
     """Runs the function ``main(rank, store)`` on each rank and checks the exit codes."""
     script = tmp_path / "script.py"
-    script.write_text(_PROGRAM.format(main=main, size=len(exit_codes), backend=backend))
+    script.write_text(f"{_PROGRAM}{main}\nrun_ranks(main, {len(exit_codes)}, {backend!r})\n")
     done = subprocess.run(
         [forked_python(), str(script)],
         env=os.environ | {"OMP_NUM_THREADS": "1", "HORA_REPLACE_GLOO": str(int(backend == "gloo"))},
@@ -132,6 +95,8 @@ def main(rank, store):
 )
 def test_death_aborts_only_the_groups_of_the_dead_rank(tmp_path, end_of_rank_0, exit_code):
     main = f"""
+import signal
+
 def main(rank, store):
     survivors, others, left = (dist.new_group(ranks) for ranks in ([1, 2], [1, 2, 3], [2, 3]))
     total()

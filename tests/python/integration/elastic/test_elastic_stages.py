@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from pathlib import Path
 
 import pytest
 from fork_server import horarun
@@ -13,41 +14,7 @@ pytest.importorskip("torch")
 
 pytestmark = pytest.mark.cpu_bound
 
-# A step adds ``rate`` to the weight. A file "SLOT.POINT" kills that slot once, at that point.
-PREAMBLE = """
-import json, os, sys, torch, hora.torch as hvd
-
-folder = sys.argv[1]
-
-def reach(point):
-    if os.path.exists(path := f"{folder}/{os.environ['RANK']}.{point}"):
-        os.remove(path)
-        os.kill(os.getpid(), 9)
-
-def make(kind=hvd.elastic.TorchState):
-    model = torch.nn.Linear(1, 1, bias=False)
-    torch.nn.init.zeros_(model.weight)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1))
-    return kind(model, optimizer, step=0)
-
-def steps(state, end, rate=1):
-    while state.step < end:
-        reach(f"{rate}.{state.step}")
-        state.optimizer.zero_grad()
-        (-rate * state.model.weight).sum().backward()
-        state.optimizer.step()
-        state.step += 1
-        state.commit()
-    return state.model.weight.item()
-
-train = hvd.elastic.run(steps)
-
-def report(value):
-    with open(f"{folder}/result{hvd.rank()}", "w") as file:
-        json.dump(value, file)
-
-hvd.init()
-"""
+PREAMBLE = Path(__file__).with_name("stages_program.py").read_text()
 
 FOLDS = """
 @hvd.elastic.run

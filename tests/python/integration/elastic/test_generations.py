@@ -180,44 +180,14 @@ except hvd.PeerFailedError as error:
     assert all("exited with code 7" in entry["message"] for entry in out)
 
 
-_TRAINING = """
-import os, sys
-import torch
-import hora.torch as hvd
-slot = int(os.environ["RANK"])
-hvd.init()
-model = torch.nn.Linear(1, 1, bias=False)
-names = model.named_parameters()
-optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), names)
-def numbers(ones):
-    return ones * hvd.size() * 10 + hvd.rank()
-if slot == 2:
-    numbers = torch.compile(numbers, backend="eager")
-def check(members):
-    torch.nn.init.zeros_(model.weight)
-    optimizer.zero_grad()
-    model(torch.full((1, 1), 10.0**slot)).sum().backward()
-    optimizer.step()
-    mean = sum(10.0**member for member in members) / len(members)
-    assert model.weight.item() == -mean, model.weight
-    assert numbers(torch.ones(1)) == len(members) * 10 + members.index(slot)
-    last = hvd.add_process_set([len(members) - 1])
-    assert (last.process_set_id, last.included()) == (1, slot == 2)
-check([0, 1, 2])
-hvd.shutdown()
-if slot != 1:
-    hvd.init()
-    check([0, 2])
-"""
+_TRAINING = str(Path(__file__).with_name("next_generation_program.py"))
 
 
 @pytest.mark.cpu_bound
-def test_training_continues_in_the_next_generation(tmp_path):
+def test_training_continues_in_the_next_generation():
     """The model and the optimizer survive. Process sets, graphs and ranks are the new group's."""
     pytest.importorskip("torch")
-    script = tmp_path / "train.py"
-    script.write_text(_TRAINING)
-    assert horarun("-np", "3", sys.executable, str(script), python=forked_python()) == (0, [], "")
+    assert horarun("-np", "3", sys.executable, _TRAINING, python=forked_python()) == (0, [], "")
 
 
 @pytest.mark.parametrize(

@@ -21,43 +21,16 @@ FOLDER = Path(__file__).parent
 (FOLDER / f"imported.{os.getpid()}").touch()
 """
 
-# The first process kills itself once a spare has imported ``mark``. Its replacement continues.
 KILLED = f"""
 import sys
 sys.path += [{str(Path(hora.__file__).parents[1])!r}, "@folder"]
 was_ready = "mark" in sys.modules
 {BARE}
-import json, os, re, select, signal, time
-import mark
-from hora.elastic import run
-
-class State:
-    def sync(self): pass
-    def restore(self): pass
-    def on_reset(self): pass
-
-def spares():
-    pids = [int(name.split(".")[1]) for name in os.listdir(mark.FOLDER) if "imported" in name]
-    return [pid for pid in pids if pid != os.getpid()]
-
-@run
-def train(state):
-    memory = int(os.environ["HORA_MEMORY_FD"].split(",")[0])
-    if os.fstat(memory).st_size:
-        return
-    os.pwrite(memory, b"state", 0)
-    while os.environ["HORA_SPARES"] != "0" and not spares():
-        time.sleep(0.01)
-    if "spare" in sys.argv:
-        ends = os.pidfd_open(spares()[0])
-        os.kill(spares()[0], signal.SIGKILL)
-        select.select([ends], [], [])
-    os.killpg(0, signal.SIGKILL)
-
-train(State())
+{Path(__file__).with_name("replaced_rank_program.py").read_text()}
 """
 # Prints everything that a process can observe about its start, except values that always differ.
 PRINT_PROCESS_STATE = """
+import json, re
 varying = {"HORA_BOOTSTRAP_FD", "HORA_MEMORY_FD", "HORA_STAGE_LOG_FD", "HORA_SPARES", "MASTER_PORT"}
 main = {name: repr(value) for name, value in globals().items() if name[:2] == "__"}
 main.pop("__builtins__")

@@ -16,7 +16,6 @@ from pathlib import Path
 import packets
 import pytest
 import unauthenticated_client
-from bare import BARE
 from hora.introspection import gloo_built
 from hosts import Hosts
 from waiting import wait_until
@@ -27,50 +26,7 @@ RANKS = 4
 SSH_PORT = 2222
 PATTERN = b"the quick brown fox of this job jumps over the lazy network. "
 
-# Sums of small integers are exact in any order. New process sets keep opening connections.
-CHECK = f"""{BARE}
-import os, time
-from array import array
-import numpy
-from hora import _core
-from hora.membership import detect as bootstrap
-folder, pattern = sys.argv[1], sys.argv[2].encode()
-hvd.init()
-rank, size = hvd.rank(), hvd.size()
-def report(kind, text):
-    path = f"{{folder}}/{{kind}}.{{rank}}"
-    with open(path + ".tmp", "w", opener=lambda p, f: os.open(p, f, 0o600)) as out:
-        out.write(text)
-    os.rename(path + ".tmp", path)
-report("key", bootstrap.detect(os.environ, timeout=5).key.hex())
-sent = pattern * 40
-steps = wrong = 0
-slowest = 0.0
-bases = [numpy.arange(n) * 7 % 1000 for n in (1, 1000, 300_000)]
-while True:
-    begun = time.monotonic()
-    for base in bases:
-        local = ((base + 13 * steps) * (rank + 1)).astype("float32")
-        expected = ((base + 13 * steps) * (size * (size + 1) // 2)).astype("float32")
-        summed = hvd.allreduce_(hvd.Tensor(array("f", local.tobytes())), name=str(len(base)))
-        wrong += not numpy.array_equal(summed.values, expected)
-    buffer = hvd.Tensor(array("B", sent if rank == 0 else bytes(len(sent))))
-    wrong += hvd.broadcast_(buffer, 0, name="pattern").values.tobytes() != sent
-    if steps % 5 == 0:
-        ends = _core.add_process_set(*_core.plan_process_sets([[0, size - 1]]))
-        if rank in (0, size - 1):
-            alone = hvd.allreduce_(ones(9), name="ends", process_set=ends)
-            wrong += alone.tolist() != [2.0] * 9
-        _core.remove_process_set(ends)
-    steps += 1
-    slowest = max(slowest, time.monotonic() - begun)
-    if steps % 5 == 0:
-        report("steps", str(steps))
-    stop = hvd.full(1, float(os.path.exists(f"{{folder}}/stop")))
-    if hvd.allreduce_(stop, name="stop", op=hvd.Max).tolist()[0]:
-        break
-report("result", f"{{steps}} {{wrong}} {{slowest}}")
-"""
+CHECK = str(Path(__file__).with_name("checked_sums_program.py"))
 
 
 @pytest.fixture
@@ -100,7 +56,7 @@ class Job:
         assert self._recorder.stdout
         assert self._recorder.stdout.readline() == "recording\n"
         argv = ["-H", "h1:2,h2:2", "-x", "OMP_NUM_THREADS=1", *options, "--"]
-        argv += [sys.executable, "-c", CHECK, str(folder), PATTERN.decode()]
+        argv += [sys.executable, CHECK, str(folder), PATTERN.decode()]
         self.process = hosts.start("h1", hosts.horarun(*argv))
 
     def wait_for_steps(self, count: int) -> None:

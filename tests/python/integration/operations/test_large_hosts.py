@@ -14,67 +14,9 @@ DEADLINE_S = 120
 PAIR = sorted(os.sched_getaffinity(0))[:2]
 pytestmark = pytest.mark.skipif(len(PAIR) < 2, reason="needs two CPUs")
 
-HELPERS = """
-import os, time
-from pathlib import Path
+HELPERS = Path(__file__).with_name("engine_threads.py").read_text()
 
-def helpers():
-    found = []
-    for task in Path("/proc/self/task").iterdir():
-        try:
-            if (task / "comm").read_text() == "hora-helper\\n":
-                found.append(task)
-        except OSError:  # the thread has exited
-            pass
-    return found
-
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        os.sched_yield()
-"""
-
-SAME_BITS = f"""{HELPERS}
-import torch
-import hora.torch as hvd
-
-def results():
-    torch.manual_seed(hvd.rank())
-    found = []
-    for dtype in (torch.float32, torch.bfloat16):
-        x = torch.randn(700_002).to(dtype)
-        shared = hvd.symmetric_empty(700_002, dtype=dtype).copy_(x)
-        found += [
-            hvd.allreduce(x, prescale_factor=0.3), hvd.allreduce_(shared).clone(),
-            *hvd.grouped_allreduce(x.split(50_001)), hvd.reducescatter(x), hvd.allgather(x),
-            hvd.alltoall(x), hvd.broadcast(x, 1),
-        ]
-    assert hvd.metrics()["in_place_bytes"] > 0
-    return [tensor.view(torch.uint8) for tensor in found]
-
-hvd.init()
-expected = results()
-assert not helpers()  # two ranks own one core each
-hvd.shutdown()
-
-threads = 2 + int(os.environ["RANK"])
-os.environ["HORA_THREADS"] = str(threads)
-hvd.init()
-assert all(map(torch.equal, results(), expected))
-assert len(helpers()) == threads - 1
-wait_until(lambda: all(") S " in (task / "stat").read_text() for task in helpers()))
-
-if (child := os.fork()) == 0:
-    hvd.shutdown()
-    raise SystemExit(7)
-assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
-assert all(map(torch.equal, results(), expected))
-
-hvd.shutdown()
-wait_until(lambda: not helpers())
-print("done")
-"""
+SAME_BITS = Path(__file__).with_name("same_bits_program.py")
 
 # Helpers work only while the rank waits. The background thread may finish an asynchronous call
 # before that, so the calls are blocking.
@@ -131,11 +73,12 @@ open("imported", "w").close()
 
 
 def horarun(
-    script: str, *options: str, wrapper: tuple[str, ...] = (), cwd: Path | None = None
+    script: str | Path, *options: str, wrapper: tuple[str, ...] = (), cwd: Path | None = None
 ) -> list[str]:
     """Runs a job on ``PAIR`` without OMP_NUM_THREADS. Returns its sorted output lines."""
+    program = [str(script)] if isinstance(script, Path) else ["-c", script]
     done = subprocess.run(
-        [*wrapper, sys.executable, "-m", "hora.launch", *options, sys.executable, "-c", script],
+        [*wrapper, sys.executable, "-m", "hora.launch", *options, sys.executable, *program],
         env={name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"},
         preexec_fn=lambda: os.sched_setaffinity(0, PAIR),
         cwd=cwd, capture_output=True, text=True, timeout=DEADLINE_S, check=False,

@@ -2,44 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from hora.diagnosis.call_site import Frame
 from hora.diagnosis.control_flow import exception_handler, has_left_loop, skipped_condition
 
 pytestmark = pytest.mark.torch_independent
 
-PROGRAM = """\
-def epoch():
-    for batch in loader:
-        backward()  # epoch: step
-        log()  # epoch: log
-def report():
-    if rank == 0:
-        barrier()  # report: conditional
-    if step % 10 == 0:
-        barrier()  # report: periodic
-def main():
-    load()  # main: before
-    try:
-        while more():
-            epoch()  # main: epoch
-            report()  # main: report
-            barrier()  # main: barrier
-    except OSError:
-        recover()  # main: handler
-    finally:
-        close()  # main: finally
-    save()  # main: after
-    match role:
-        case "trainer":
-            epoch()  # main: trainer
-        case _:
-            serve()  # main: server
-    if is_trainer:
-        epoch()  # main: if
-    else:
-        serve()  # main: else
-"""
+# This text is parsed and never run, and the tests assert its line numbers.
+PROGRAM = Path(__file__).with_name("control_flow_program.txt").read_text()
 
 
 @pytest.fixture
