@@ -53,7 +53,7 @@ MODULES: Mapping[str, Sequence[str]] = {
         "hora.tensorflow.keras.callbacks",
     ),
     "horovod.tensorflow.keras.elastic": ("hora.tensorflow.keras.elastic",),
-    "horovod.keras": (_INIT, "hora.keras"),
+    "horovod.keras": (_INIT, "hora.horovod.keras_shims", "hora.keras"),
     "horovod.keras.callbacks": ("hora.horovod.keras_callbacks", "hora.keras.callbacks"),
     "horovod.keras.elastic": ("hora.keras.elastic",),
     "horovod.ray": ("hora.ray",),

@@ -13,6 +13,7 @@ import tensorflow as tf
 import tf_keras
 
 from hora._internal.autograph import without_autograph
+from hora.frameworks.double_reduction import warn_about_second_reduction
 from hora.frameworks.gradients import variable_id
 from hora.frameworks.tensorflow.gradients import TensorFlowReducer
 from hora.keras.distribution import Distribution, distribution_of, innermost, learning_rate_variable
@@ -163,6 +164,7 @@ def _reduce(optimizer: Any, pairs: list[Any], share_overflow: bool = False) -> l
     distribution: Distribution = innermost(optimizer)._hora_distribution
     options, variables = distribution.options, [variable for _, variable in pairs]
     passes, is_local = options.backward_passes_per_step, distribution.are_local(variables)
+    warn_about_second_reduction(options, variables, is_local)
     reducer = TensorFlowReducer(options)
 
     def reduce(gradients: list[Any]) -> list[Any]:

@@ -12,6 +12,7 @@ from hora import runtime
 from hora._internal.autograph import without_autograph
 from hora._internal.script_warnings import warn
 from hora.errors import UsageError
+from hora.frameworks.double_reduction import warn_about_second_reduction
 from hora.frameworks.gradients import variable_id
 from hora.keras import accumulation
 from hora.keras.distribution import Distribution, distribution_of, innermost, learning_rate_variable
@@ -154,7 +155,9 @@ def _reduce(
     accumulates: bool = False,
 ) -> list[Any]:
     distribution: Distribution = innermost(optimizer)._hora_distribution
+    is_local = distribution.are_local(variables)
+    warn_about_second_reduction(distribution.options, variables, is_local)
     return make_reducer(distribution.options, None if accumulates else distribution).reduce(
-        grads, variables, distribution.are_local(variables), share_overflow=share_overflow,
+        grads, variables, is_local, share_overflow=share_overflow,
         check=distribution.replica_check, learning_rate=learning_rate_variable(optimizer),
     )  # fmt: skip

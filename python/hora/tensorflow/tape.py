@@ -9,6 +9,7 @@ import tensorflow as tf
 from hora._internal.autograph import without_autograph
 from hora.compression import Compression
 from hora.core.ops import Average
+from hora.frameworks.double_reduction import record_tape_reduction
 from hora.frameworks.gradients import (
     GradientOptions,
     check_groups,
@@ -84,6 +85,7 @@ class DistributedGradientTape:
         is_local = [self._is_local(source) for source in sources]
         with as_tensorflow_errors():
             reduced = self._reducer.reduce(tf.nest.flatten(gradients), sources, is_local)
+        record_tape_reduction(self._reducer.options, sources, is_local)
         return tf.nest.pack_sequence_as(gradients, reduced)
 
     @without_autograph

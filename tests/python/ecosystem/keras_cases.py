@@ -230,6 +230,14 @@ def test_horovods_warmup_corrects_the_momentum(sgd):
     assert_allclose(weights_of(model), [weight], rtol=1e-6)
 
 
+@needs_keras_3
+def test_horovods_argument_after_op_is_the_number_of_groups():
+    leading = (None, "", "", hvd.Compression.none, False, 1.0, hvd.Average)
+    model = make_model(horovod.DistributedOptimizer(SGDS[0](1.0), *leading, 4))
+    fit(model, 2)
+    assert_allclose(weights_of(model), [-4])  # as backward_passes_per_step, 4 would give no update
+
+
 def test_best_model_checkpoint_keeps_the_best_epoch(tmp_path):
     model = make_model(hvd.DistributedOptimizer(SGDS[0](1.0)))
     with pytest.raises(UsageError, match="mode by keyword"):

@@ -404,6 +404,36 @@ def test_partial_tape_scales_local_gradients(mode):
     assert_array_equal(numpy.ravel(gradients()), [1 + 2 * RANK, 4])
 
 
+def apply_distributed_twice(mode, op, is_local):
+    """Applies the gradient of a distributed tape with a distributed optimizer."""
+    layer = tf.keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+    layer.build((1, 1))
+    optimizer = hvd.DistributedOptimizer(tf.keras.optimizers.SGD(1.0), op=op)
+
+    @mode
+    def step():
+        with tf.GradientTape() as tape:
+            loss = layer(tf.fill((1, 1), 2.0 + 4 * RANK))
+        tape = hvd.PartialDistributedGradientTape(tape, op=op, local_layers=[layer] * is_local)
+        gradients = tape.gradient(loss, layer.weights)
+        optimizer.apply_gradients(zip(gradients, layer.weights, strict=True))
+
+    step()
+    return layer.weights[0].numpy().item()
+
+
+@in_both_modes
+@pytest.mark.parametrize(("op", "is_local"), [(hvd.Sum, False), (hvd.Average, True)])
+def test_second_reduction_that_changes_a_gradient_causes_a_warning(mode, op, is_local):
+    with pytest.warns(UserWarning, match="DistributedGradientTape has already reduced .*kernel"):
+        apply_distributed_twice(mode, op, is_local)
+
+
+def test_second_average_changes_nothing_and_causes_no_warning(recwarn):
+    assert apply_distributed_twice(lambda f: f, hvd.Average, is_local=False) == -4
+    assert not [each for each in recwarn if "already reduced" in str(each.message)]
+
+
 @in_both_modes
 def test_sync_batch_normalization_matches_the_global_batch(mode):
     draw = numpy.random.default_rng(0)
