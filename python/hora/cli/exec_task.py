@@ -34,6 +34,7 @@ from hora.launch.options.horovod_variables import (
     python_path_with_alias,
 )
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables, nccl_variables
+from hora.launch.ranks.exported_variables import describe_conflicts, take_defaults
 from hora.membership.detect import detect
 from hora.membership.launchers.horarun import VARIABLE as HORARUN_SOCKET
 from hora.membership.offers import first_routable
@@ -71,6 +72,7 @@ def main(argv: Sequence[str]) -> int:
         parser.add_argument(flag, action="store_true", help=f"as horarun {flag}")
     parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what to run")
     args = parser.parse_args(argv)
+    host_warnings = _apply_exported_variables()
     warnings: list[str] = []
     try:
         command = resolve_command(args.command[args.command[:1] == ["--"] :], as_module=False)
@@ -91,11 +93,22 @@ def main(argv: Sequence[str]) -> int:
         return parser.fail(error)
     if environ["RANK"] != "0":
         warnings = []
+    if environ.get("LOCAL_RANK") == "0":
+        warnings += host_warnings
     try:
         return ExecCommand(command, environ, warnings=warnings).run()
     except OSError as error:
         print(f"hora exec: cannot run {command[0]}: {error.strerror}", file=sys.stderr)
         return _EXIT_CANNOT_EXECUTE
+
+
+def _apply_exported_variables() -> list[str]:
+    """Sets the variables that ``horarun --horovod --mpi`` has sent, and returns any warnings."""
+    exported = take_defaults(os.environ)
+    conflicts = describe_conflicts(exported, os.environ)
+    for name, value in exported.items():
+        os.environ.setdefault(name, value)
+    return [f"{os.uname().nodename}: {conflict}" for conflict in conflicts]
 
 
 def _enable_horovod() -> list[str]:

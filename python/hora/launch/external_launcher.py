@@ -20,8 +20,10 @@ from hora.launch.options.flags import SSH_FLAGS
 from hora.launch.options.host_options import hosts_and_size, split_option_value
 from hora.launch.options.host_warnings import check_hosts
 from hora.launch.options.hosts import Host
+from hora.launch.options.python_command import is_this_python
 from hora.launch.options.slurm_allocation import slurm_program
 from hora.launch.ranks.environment import forwarded_environment, without_outer_launcher
+from hora.launch.ranks.exported_variables import encode_defaults, exported_variables
 from hora.membership.topology import HostLayout
 
 # Options that work only if horarun supervises the ranks, keyed by argparse destination.
@@ -124,8 +126,11 @@ def mpirun_command(
     }  # fmt: skip
     argv = [mpirun, "-np", str(size)]
     given = split_option_value("--mpi-args", args.mpi_args)
+    defaults: dict[str, str] = {}
     if _is_open_mpi(mpirun):
-        names = sorted({*forwarded_environment(environment), *settings})
+        if args.horovod:
+            defaults = encode_defaults(exported_variables(environment, settings))
+        names = sorted({*forwarded_environment(environment), *settings, *defaults})
         argv += _open_mpi_options(hosts, names, not args.no_prefix, given)
         argv += _open_mpi_ssh_options(args)
     else:
@@ -136,7 +141,12 @@ def mpirun_command(
     warnings = check_hosts(args, hosts, environment, layout)
     # With ":", mpirun starts several commands, and hora knows only one.
     obstacle = "':' is used" if ":" in (*given, *command) else ""
-    found = _with_hora_exec([*argv, *given], command, environment, args, obstacle)
+    found = _with_hora_exec([*argv, *given], command, environment | defaults, args, obstacle)
+    if defaults and found.warnings and not all(host.is_local for host in hosts):
+        warnings.append(
+            "without 'hora exec --horovod', the ranks on other hosts get only selected variables. "
+            "Pass the others as -x NAME"
+        )
     return replace(found, warnings=[*warnings, *found.warnings])
 
 
@@ -155,7 +165,7 @@ def _with_hora_exec(
     """
     if not obstacle and (name := Path(command[0]).name) in _CONTAINER_RUNTIMES:
         obstacle = f"{name} starts them"
-    python = command[0] if _is_this_python(command[0]) else sys.executable
+    python = command[0] if is_this_python(command[0]) else sys.executable
     if not obstacle and python != command[0] and not args.dry_run:
         # No timeout: srun waits for resources, as it does for the job itself.
         check = subprocess.run(
@@ -172,12 +182,6 @@ def _with_hora_exec(
     flags = ["--horovod"] if args.horovod else []
     wrapper = [python, "-m", "hora.cli", "exec", *flags, "--"]
     return ExecCommand([*launcher, *wrapper, *command], environment, args.verbose)
-
-
-def _is_this_python(name: str) -> bool:
-    """Returns whether ``name`` starts this Python. On another host, PATH may select its own."""
-    found, own = Path(shutil.which(name) or name), Path(sys.executable)
-    return found.parent.absolute() == own.parent and found.samefile(own)
 
 
 def _open_mpi_options(

@@ -234,7 +234,8 @@ SSH = (
            "passed to ssh as -o OPTION, in addition to ~/.ssh/config (repeatable)",
            "OPTION", dest="ssh_options", action="append", default=[]),
     Option(("--remote-python",),
-           "Python interpreter on the other hosts (default: the same path as here)",
+           "Python interpreter on the other hosts, also for a command that starts with python or "
+           "python3 (default: the same path as here)",
            "PATH", default=""),
     Option(("--connect-timeout",),
            "time for a host's sshd to answer; the login may take 6 s more (default: the start "

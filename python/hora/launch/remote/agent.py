@@ -243,7 +243,13 @@ class Agent:
         for listener in checks.probe_listeners.sockets if checks.probe_listeners else ():
             listener.setblocking(False)
             self._selector.register(listener, selectors.EVENT_READ, partial(answer_probe, listener))
-        self._send("checked", errors=checks.errors, **checks.offers())
+        self._send(
+            "checked",
+            errors=checks.errors,
+            warnings=checks.warnings,
+            digests=checks.digests,
+            **checks.offers(),
+        )
 
     def _start_probe(self, message: Mapping[str, Any]) -> None:
         def report(unreachable: list[str]) -> None:
@@ -273,7 +279,8 @@ class Agent:
             horovod,
             expected_ranks=int(message["expected_ranks"]),
         )
-        env = job_environment({**os.environ, **config["env"]}, config["settings"], host)
+        inherited = {**config["exported"], **os.environ, **config["env"]}
+        env = job_environment(inherited, config["settings"], host)
         if message["servers_key"]:
             env[SECRET_FILE] = write_secret_to_memfd(message["servers_key"])
         if message["servers"]:

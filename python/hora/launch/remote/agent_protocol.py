@@ -2,8 +2,9 @@
 
 From the agent:
     hello: hora version, python, host, identity, address
-    checked: errors and offers (see hora.membership.offers): master (MASTER_PORT), servers, and in
-        an elastic job probe_address and store_address (reserved in case the store moves there)
+    checked: errors, warnings, digests (of the scripts) and offers (see hora.membership.offers):
+        master (MASTER_PORT), servers, and in an elastic job probe_address and store_address
+        (reserved in case the store moves there)
     probed: number, unreachable (names of targets)
     started: slot, pid
     start_failed: reason

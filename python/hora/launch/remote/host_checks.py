@@ -13,6 +13,8 @@ from typing import Any
 from hora._internal.ports import reserve_port
 from hora.errors import HoraError
 from hora.launch.options.host_warnings import rack_in_list
+from hora.launch.ranks.exported_variables import describe_conflicts
+from hora.launch.remote.script_check import file_digests
 from hora.membership.offers import Listeners, candidates, offer_of, reach
 from hora.membership.store import LOOPBACK, RACKS, choose_address, endpoint, split_endpoint
 
@@ -24,10 +26,12 @@ class HostCheckResult:
     ``port`` reserves MASTER_PORT on the first host. ``servers`` reserve parameter server ports.
     In an elastic job, ``probe_listeners`` answer the connectivity probes of other agents, and
     ``store_port`` is reserved in case the store moves to this host. ``store_host`` is the IP
-    address at which this host has reached the store.
+    address at which this host has reached the store. ``digests`` identify the host's scripts.
     """
 
     errors: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    digests: dict[str, str] = field(default_factory=dict)
     address: str = "127.0.0.1"
     port: socket.socket | None = None
     servers: list[socket.socket] = field(default_factory=list)
@@ -73,6 +77,9 @@ def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
     """Changes to the job's directory and runs all checks. May block for the start timeout."""
     result = HostCheckResult()
     _check_command(fields, result.errors)
+    if not result.errors:
+        result.digests = file_digests(fields["scripts"])
+        result.warnings = describe_conflicts(fields["exported"], os.environ)
     if fields["store"]:
         try:
             if racks := {**os.environ, **fields["env"], **fields["settings"]}.get(RACKS):

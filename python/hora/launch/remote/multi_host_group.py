@@ -157,6 +157,8 @@ class MultiHostGroup:
             self._start_ranks(agent)
 
     def _start_ranks(self, agent: AgentHost) -> None:
+        for warning in self._preflight.take_warnings():
+            self._terminal.note(warning)
         agent.stage = Stage.RUNNING
         agent.set_timeout(None)
         for chunk in file_chunks(self._spec.function_dir / CALL) if self._spec.function_dir else ():

@@ -7,7 +7,6 @@ import dataclasses
 import itertools
 import os
 import socket
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,10 +14,18 @@ from typing import Any
 from hora.errors import HoraError
 from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
+from hora.launch.options.python_command import with_interpreter
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
+from hora.launch.ranks.exported_variables import exported_variables
 from hora.launch.ranks.signals import is_in_slurm_job
 from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_protocol import HeartbeatTimeouts
+from hora.launch.remote.script_check import (
+    ScriptVersions,
+    file_digests,
+    required_files,
+    scripts_of,
+)
 from hora.membership import native
 from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
 from hora.membership.offers import Listeners, server_address
@@ -62,6 +69,12 @@ class Preflight:
         self._heartbeats = heartbeats
         self._interfaces = configured_interfaces({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
+        self._exported = exported_variables(os.environ, spec.settings) if spec.horovod else {}
+        self._required_files = required_files(spec.command)
+        self._scripts = scripts_of(spec.command)
+        self._script_versions = ScriptVersions()
+        self._script_versions.compare(socket.gethostname(), file_digests(self._scripts))
+        self._warnings: dict[str, list[AgentHost]] = {}  # the hosts of each unprinted warning
         self._store_address = ""  # empty until it is chosen
         self._placeholder: Listeners | None = None  # also reserves the port between generations
         self._store: native.StoreServer | None = None
@@ -82,6 +95,9 @@ class Preflight:
             self._reject_duplicate_host(agent)
             return
         agent.errors += [f"{agent.name}: {error}" for error in message["errors"]]
+        differences = self._script_versions.compare(agent.name, dict(message["digests"]))
+        for warning in (*differences, *message["warnings"]):
+            self._warnings.setdefault(str(warning), []).append(agent)
         agent.master = str(message["master"])
         agent.servers = [str(server) for server in message["servers"]]
         agent.probe_address = str(message["probe_address"])
@@ -122,6 +138,15 @@ class Preflight:
         if self._store_error:
             errors.append(self._store_error)
         return errors
+
+    def take_warnings(self) -> list[str]:
+        """Returns the warnings since the last call. Hosts with the same warning share one line."""
+        lines = []
+        for warning, agents in self._warnings.items():
+            names = [agent.name for agent in sorted(agents, key=lambda agent: agent.index)]
+            lines.append(f"{', '.join(names)}: {warning}")
+        self._warnings = {}
+        return lines
 
     def describe_timeout(self, agent: AgentHost) -> str:
         """Describes the stage in which a host has timed out."""
@@ -271,15 +296,16 @@ class Preflight:
 
     def _check_fields(self, agent: AgentHost) -> dict[str, Any]:
         command = list(self._spec.command)
-        is_python = command[0] == sys.executable
-        if is_python and self._ssh.python and not agent.host.is_local:
-            command[0] = self._ssh.python
-        is_script = is_python and len(command) > 1 and command[1].endswith(".py")
+        if self._ssh.python and not agent.host.is_local:
+            command = with_interpreter(command, self._ssh.python)
+        inherits_environment = agent.host.is_local or bool(agent.host.srun)
         return {
             "command": command,
-            "files": command[1:2] if is_script else [],
+            "files": self._required_files,
+            "scripts": self._scripts,
             "folder": os.getcwd(),
             "env": self._env,
+            "exported": {} if inherits_environment else self._exported,
             "settings": self._settings_for(agent.host),
             "store": self._address_to_check(),
             "timeout_s": self._spec.start_timeout_s,
