@@ -6,12 +6,12 @@ two. A second average over the same ranks changes nothing, and causes no warning
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from hora._internal.script_warnings import warn
 from hora.core.ops import ReduceOp
 from hora.frameworks.gradients import GradientOptions, path_of, variable_id
 from hora.process_sets import ProcessSet
@@ -53,10 +53,9 @@ def warn_about_second_reduction(
             is_cumulative = options.op in (ReduceOp.SUM, ReduceOp.PRODUCT)
             is_changed = is_cumulative or tape.is_local or tape.process_set != options.process_set
         if is_changed:
-            warnings.warn(
+            warn(
                 "DistributedOptimizer: a DistributedGradientTape has already reduced the gradient "
                 f"of '{path_of(variable)}', and the optimizer's own reduction changes it. Apply "
-                "the tape's gradients with a plain optimizer, or use a plain tape",
-                stacklevel=2,
+                "the tape's gradients with a plain optimizer, or use a plain tape"
             )
             return
