@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from fork_server import forked_python
+from hora import _core
 from hosts import Hosts
 
 pytest.importorskip("torch")
@@ -17,7 +17,7 @@ from digits import check_training, training_words
 
 DEADLINE_S = 300
 pytestmark = pytest.mark.cpu_bound
-GLOO = Path(sys.modules["hora._core"].__file__ or "").with_name("hora_gloo.so")
+GLOO = Path(_core.__file__).with_name("hora_gloo.so")
 
 
 @pytest.fixture(scope="module")
