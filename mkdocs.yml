@@ -61,6 +61,7 @@ nav:
       - Parameter servers: concepts/parameter-server.md
   - Internals:
       - Architecture: architecture.md
+      - The launcher: concepts/launcher.md
       - Negotiation: concepts/negotiation.md
       - Fusion: concepts/fusion.md
       - Zero copy: concepts/zero-copy.md

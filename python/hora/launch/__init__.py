@@ -12,6 +12,7 @@ terminates every rank and every descendant of a rank.
 
 A worker group starts processes and carries messages; ``Job`` and ``ElasticController`` make the
 decisions. In a multi-host job, an agent on each host is the parent of that host's ranks.
+docs/concepts/launcher.md describes the processes and their messages.
 
 ``hora.run`` is in ``function``. It starts the launcher, whose ranks run ``function_main``.
 """
