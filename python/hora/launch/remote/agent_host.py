@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
-from typing import Any
 
 from hora._internal.running_clock import RunningClock
 from hora.launch.options.hosts import Host
 from hora.launch.ranks.worker_group import Rank
+from hora.launch.remote import agent_messages as messages
 from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.agent_protocol import HeartbeatTimeouts
 
@@ -29,7 +29,11 @@ class Stage(IntEnum):
 
 
 class AgentHost:
-    """The state of one host. ``MultiHostGroup`` and ``Preflight`` update it."""
+    """The state of one host. Main thread only; no method blocks.
+
+    Other classes read its fields, but change them only through its methods. A method ``on_...``
+    records an event. Any other transition is a decision, and also informs the agent.
+    """
 
     def __init__(
         self, host: Host, index: int, slots: Iterable[int], *, is_late: bool = False
@@ -52,11 +56,7 @@ class AgentHost:
         self.survivors = ""  # the processes that the agent could not kill
         self.identity = ""  # equal for two names of the same host
         self.address = ""  # the address that ssh reached
-        # The next four are offers; see hora.membership.offers.
-        self.master = ""  # reserved for MASTER_PORT
-        self.servers: list[str] = []  # reserved for parameter servers
-        self.probe_address = ""  # where the agent answers connectivity probes
-        self.store_address = ""  # reserved in case the store moves to this host
+        self.offers = messages.Offers()
         self.has_joined = False  # one of its ranks has completed a rendezvous
         self._is_silent = False
         self._clock = RunningClock()
@@ -115,11 +115,6 @@ class AgentHost:
         is_checked = Stage.CHECKED <= self.stage <= Stage.RUNNING
         return self.is_used and is_checked and not self.is_stopping
 
-    def add_rank(self, slot: int, pid: int, *, is_member: bool) -> Rank:
-        """Records a process on this host, replacing the previous one in ``slot``."""
-        self.ranks[slot] = Rank(slot, f"pid {pid} on {self.name}", is_member)
-        return self.ranks[slot]
-
     def describe_loss(self) -> str:
         """Returns the message for an agent that exited while it had ranks."""
         assert self.link
@@ -128,22 +123,206 @@ class AgentHost:
             f"{self.name} {event} with ranks {', '.join(map(str, self.slots))}: {self.link.error}"
         )
 
-    def send(self, kind: str, **fields: Any) -> None:
+    def send(self, message: messages.FromLauncher) -> None:
         """Sends a message to the agent if it is running."""
         if self.link and self.link.is_running:
-            self.link.send(kind, **fields)
+            self.link.send(messages.kind_of(message), **messages.fields_of(message))
+
+    # --- stages ----------------------------------------------------------------------------------
+
+    def on_connecting(self, link: AgentLink, timeout_s: float) -> None:
+        """Records the process that starts the agent, and the timeout for its ``Hello``."""
+        self.link = link
+        self._set_timeout(timeout_s)
+
+    def on_hello(self, hello: messages.Hello) -> None:
+        """Enters CONNECTED."""
+        self.stage = Stage.CONNECTED
+        self.address = hello.address
+        self.identity = hello.identity
+
+    def check(self, request: messages.Check, timeout_s: float) -> None:
+        """Enters CHECKING."""
+        self.stage = Stage.CHECKING
+        self._set_timeout(timeout_s)
+        self.send(request)
+
+    def on_checked(self, result: messages.Checked) -> None:
+        """Enters CHECKED."""
+        self.stage = Stage.CHECKED
+        self.errors += [f"{self.name}: {error}" for error in result.errors]
+        self.offers = result.offers
+        self._set_timeout(None)
+
+    def start(self, request: messages.Start) -> None:
+        """Enters RUNNING, and forgets the ranks of an earlier attempt."""
+        self.stage = Stage.RUNNING
+        self.ranks = {}
+        self._set_timeout(None)
+        self.send(request)
+
+    def on_done(self, survivors: str) -> None:
+        """Enters DONE."""
+        self.stage = Stage.DONE
+        self.survivors = survivors
+
+    def on_reaped(self, status: int) -> None:
+        """Handles the last messages of an agent that has exited. Its remaining ranks are lost."""
+        assert self.link
+        self.link.on_reaped(status)
+        for rank in self.unfinished_ranks:
+            rank.is_lost = True
+            rank.is_cancelled = self.is_cancelled
+
+    # --- ranks -----------------------------------------------------------------------------------
+
+    def on_rank_started(self, slot: int, pid: int) -> Rank:
+        """Records a process, and returns it. Raises ValueError for the slot of another host."""
+        if slot not in self.slots:
+            raise ValueError(slot)
+        return self._add_rank(slot, pid, is_member=slot not in self.ranks and not self.is_late)
+
+    def on_start_failed(self) -> None:
+        """Records that some slots will never have a process."""
+        self.start_failed = True
+
+    def on_rendezvous_complete(self) -> None:
+        """Records that a rank has joined, which ends the longer timeout of a starting host."""
+        self.has_joined = True
+
+    def on_ranks_exited(self, report: messages.Exited) -> list[Rank]:
+        """Records the exits, and returns the ranks that count as exited."""
+        self.has_checkpoint = report.has_checkpoint
+        exited = []
+        for rank_exit in report.ranks:
+            rank = self.ranks[rank_exit.slot]
+            if self.is_cancelled and rank.has_work_left and rank_exit.exit_code == 0:
+                continue  # it was preempted, and is lost with its host
+            rank.exit_code = rank_exit.exit_code
+            rank.oom_kills = rank_exit.oom_kills
+            rank.exit_report.eviction_reason = rank_exit.eviction_reason
+            exited.append(rank)
+        return exited
+
+    def restart(self, slot: int) -> None:
+        """Asks the agent to start a replacement. The pid is 0 until the agent reports it."""
+        if self.is_running:  # the host of a preempted rank may be gone by now
+            self._add_rank(slot, 0, is_member=False)
+            self.send(messages.Restart(slot))
+
+    def _add_rank(self, slot: int, pid: int, *, is_member: bool) -> Rank:
+        """Records a process on this host, replacing the previous one in ``slot``."""
+        self.ranks[slot] = Rank(slot, f"pid {pid} on {self.name}", is_member)
+        return self.ranks[slot]
+
+    # --- slots -----------------------------------------------------------------------------------
+
+    def release_slots(self, size: int) -> list[int]:
+        """Keeps the first ``size`` slots, whose ranks thus keep their GPUs. Returns the others."""
+        released = self.slots[size : self.size]
+        self.size = size
+        return released
+
+    def reuse_slots(self, count: int) -> list[int]:
+        """Takes back up to ``count`` released slots, and returns them."""
+        reused = self.slots[self.size : self.size + count]
+        self.size += len(reused)
+        return reused
+
+    def add_slots(self, slots: list[int], agents: Sequence[AgentHost]) -> None:
+        """Asks the agent to start ranks in new ``slots``. ``agents`` are all hosts of the job."""
+        self.slots += slots
+        self.size += len(slots)
+        for slot in slots:
+            self._add_rank(slot, 0, is_member=False)
+        self.send(messages.AddSlots(slots, sizes=[len(agent.slots) for agent in agents]))
+
+    def on_slots_refused(self, slots: Sequence[int]) -> None:
+        """Records that no process runs in ``slots``. The first refusal limits the host's size."""
+        for slot in slots:
+            self.ranks[slot].is_released = True
+            self.ranks[slot].exit_code = 0
+        if self.max_size is None:
+            self.max_size = self.slots.index(slots[0])
+            self.size = min(self.size, self.max_size)
+
+    # --- restarts of all ranks -------------------------------------------------------------------
+
+    def stop_attempt(self) -> None:
+        """Asks the agent to terminate its ranks, and to stay for the next attempt."""
+        self.is_stopping = True
+        self._mark_signaled(signal.SIGTERM)
+        self.send(messages.Stop())
+
+    def on_stopped(self) -> None:
+        """Records that no process of the failed attempt is left."""
+        self.is_stopping = False
+
+    def cancel_restart(self) -> None:
+        """Tells the agent that no attempt follows, or disconnects it if it has had no rank."""
+        self.is_dismissed = True
+        self.send(messages.ShutDown())
+        self.abort_startup()
+
+    def discard(self) -> None:
+        """Disconnects a replacement that has failed its checks."""
+        self.is_dismissed = True
+        self.fail("not used")
+
+    # --- signals and shutdown --------------------------------------------------------------------
+
+    def forward_signal(self, signum: int) -> None:
+        """Asks the agent to send a signal to its ranks."""
+        # scancel also signals srun, which may kill the agent before the agent reports its signal.
+        if signum == signal.SIGTERM and self.host.srun:
+            self.on_cancelled()
+        self.send(messages.Signal(int(signum)))
+
+    def on_cancelled(self) -> None:
+        """Records that a scheduler is terminating the agent."""
+        self.is_cancelled = True
+
+    def terminate(self) -> None:
+        """Asks the agent to send SIGTERM to its ranks."""
+        self._mark_signaled(signal.SIGTERM)
+        self.send(messages.Terminate())
+
+    def kill(self, timeout_s: float) -> None:
+        """Asks the agent to kill all processes within ``timeout_s``, or aborts its startup."""
+        if self.stage < Stage.RUNNING:
+            self.disconnect()
+            return
+        self._mark_signaled(signal.SIGKILL)
+        self.send(messages.Kill())
+        self._set_timeout(timeout_s)
 
     def dismiss(self) -> None:
         """Tells the agent, once, that it will start no more ranks."""
         if not self.is_dismissed:
             self.is_dismissed = True
-            self.send("shut_down")
+            self.send(messages.ShutDown())
 
     def fail(self, error: str) -> None:
-        """Records why the host cannot be used and kills its agent."""
+        """Records why the host cannot be used, and disconnects it."""
         self.errors.append(f"{self.name}: {error}")
+        self.disconnect()
+
+    def abort_startup(self) -> None:
+        """Disconnects the host unless it has been asked to start ranks."""
+        if self.stage < Stage.RUNNING:
+            self.disconnect()
+
+    def disconnect(self, reason: str = "") -> None:
+        """Closes the connection, so that the agent kills its ranks. ``reason`` explains a loss."""
         if self.link:
-            self.link.kill()
+            self.link.fail(reason)
+
+    def _mark_signaled(self, signum: signal.Signals) -> None:
+        """Records that the launcher terminates the remaining ranks with ``signum``."""
+        for rank in self.unfinished_ranks:
+            rank.sent_signal = signum
+
+    # --- timeouts --------------------------------------------------------------------------------
 
     def check_silence(
         self, timeouts: HeartbeatTimeouts, is_awaited: bool, warn: Callable[[str], None]
@@ -165,9 +344,12 @@ class AgentHost:
         elif was_silent and not self._is_silent and not self.link.error:
             warn(f"the agent on {self.name} responds again")
 
-    def set_timeout(self, timeout_s: float | None) -> None:
-        """Sets the time limit for reaching the next stage. None clears it."""
-        self._deadline = None if timeout_s is None else self._clock.now() + timeout_s
+    def take_timeout(self) -> bool:
+        """Returns True, once, if the time limit for reaching the next stage has expired."""
+        has_expired = self.seconds_left() == 0
+        if has_expired:
+            self._set_timeout(None)
+        return has_expired
 
     def seconds_left(self) -> float | None:
         """Returns the time until the next check of the limit: 0 once it has expired."""
@@ -175,7 +357,6 @@ class AgentHost:
             return None
         return self._clock.limit(self._deadline - self._clock.now())
 
-    def mark_signaled(self, signum: signal.Signals) -> None:
-        """Records that the launcher terminates the remaining ranks with ``signum``."""
-        for rank in self.unfinished_ranks:
-            rank.sent_signal = signum
+    def _set_timeout(self, timeout_s: float | None) -> None:
+        """Sets the time limit for reaching the next stage. None clears it."""
+        self._deadline = None if timeout_s is None else self._clock.now() + timeout_s

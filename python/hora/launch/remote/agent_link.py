@@ -30,8 +30,8 @@ _MISSING_KEY_WARNING = "Warning: Identity file"
 class AgentLink:
     """Owns the process and the pipes. Main thread only; never blocks.
 
-    ``on_message`` receives each message of the agent. ``error`` is the first error of the
-    connection, or "" if there is none.
+    ``on_message`` receives each parsed line of the agent, which ``agent_messages`` decodes.
+    ``error`` is the first error of the connection, or "" if there is none.
     """
 
     def __init__(

@@ -1,38 +1,6 @@
-"""The messages between the launcher and an agent: one JSON object per line, tagged by ``kind``.
+"""The framing and the timeouts of the connection between the launcher and an agent.
 
-From the agent:
-    hello: hora version, python, host, identity, address
-    checked: errors, warnings, digests (of the scripts) and offers (see hora.membership.offers):
-        master (MASTER_PORT), servers, and in an elastic job probe_address and store_address
-        (reserved in case the store moves there)
-    probed: number, unreachable (names of targets)
-    started: slot, pid
-    start_failed: reason
-    slots_refused: slots (of add_slots, in which no rank has started), reason
-    output: slot, fd, data (base64); output_closed: slot, fd
-    exited: ranks (slot, exit code, OOM kills and eviction reason of each), has_checkpoint
-    result: slot, one chunk of the result of ``hora.run``
-    log: text for the user
-    stopped: no process of the failed attempt is left
-    cancelled: the agent received a termination signal
-    done: survivors (processes that could not be killed)
-
-From the launcher:
-    check: the inputs of the host checks
-    call: one chunk of the function of ``hora.run``
-    start: the job key and the ranks' configuration; repeated for each attempt
-    stop: terminate the ranks for another attempt
-    generation: number, hosts (the slots on each), job_id, key, store, hosts_store
-    probe: number, targets (the address for each name), timeout_s
-    abort_rendezvous: message (an encoded ``PeerExited``)
-    add_slots: slots (in which to start ranks), sizes (the number of slots of each host)
-    restart: slot; evict: slot, reason
-    signal: number; terminate; kill
-    shut_down: no rank will be restarted
-
-In both directions:
-    rank_message: slot, message (an encoded message of ``hora.membership.launcher_protocol``)
-    heartbeat
+Each line is one JSON object, tagged by ``kind``. ``agent_messages`` defines the messages.
 """
 
 from __future__ import annotations

@@ -5,11 +5,9 @@ Files are sent in chunks, interleaved with the other messages between launcher a
 
 from __future__ import annotations
 
-import base64
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 _CHUNK_BYTES = 1 << 20
 CALL = "call"
@@ -20,19 +18,18 @@ def result_file_name(rank: int) -> str:
     return f"result.{rank}"
 
 
-def file_chunks(file: Path) -> Iterator[dict[str, Any]]:
-    """Yields the message fields for each chunk of the file. The last chunk is empty."""
+def file_chunks(file: Path) -> Iterator[bytes]:
+    """Yields the chunks of the file. The last chunk is empty."""
     with file.open("rb") as content:
         data = b"all"
         while data:
             data = content.read(_CHUNK_BYTES)
-            yield {"data": base64.b64encode(data).decode()}
+            yield data
 
 
-def append_chunk(file: Path, chunk: Mapping[str, Any]) -> None:
-    """Appends a chunk; the last chunk moves the data to ``file``. Raises ValueError if invalid."""
+def append_chunk(file: Path, data: bytes) -> None:
+    """Appends a chunk; the last chunk moves the data to ``file``."""
     unfinished = file.with_name(f"partial.{file.name}")
-    data = base64.b64decode(chunk["data"])
     with unfinished.open("ab") as content:
         content.write(data)
     if not data:
@@ -46,7 +43,7 @@ class FunctionTransfer:
         self._folder = tempfile.TemporaryDirectory(prefix="hora-run-")
         self.path = Path(self._folder.name)
 
-    def take_result(self, rank: int) -> Iterator[dict[str, Any]]:
+    def take_result(self, rank: int) -> Iterator[bytes]:
         """Yields the chunks of the rank's result, if there is one, and then deletes the file."""
         file = self.path / result_file_name(rank)
         if file.exists():

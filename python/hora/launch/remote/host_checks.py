@@ -5,15 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from hora._internal.ports import reserve_port
 from hora.errors import HoraError
 from hora.launch.options.host_warnings import rack_in_list
 from hora.launch.ranks.exported_variables import describe_conflicts
+from hora.launch.remote.agent_messages import Check, Checked, Offers
 from hora.launch.remote.script_check import file_digests
 from hora.membership.offers import Listeners, candidates, offer_of, reach
 from hora.membership.store import LOOPBACK, RACKS, choose_address, endpoint, split_endpoint
@@ -39,14 +38,15 @@ class HostCheckResult:
     store_port: socket.socket | None = None
     store_host: str = ""
 
-    def offers(self) -> dict[str, Any]:
-        """Returns the fields of the "checked" message that say where this host will listen."""
-        return {
-            "master": offer_of(address_of(self.port)) if self.port else "",
-            "servers": [offer_of(address) for address in self.server_addresses],
-            "probe_address": self.probe_listeners.offer if self.probe_listeners else "",
-            "store_address": offer_of(address_of(self.store_port)) if self.store_port else "",
-        }
+    def to_message(self) -> Checked:
+        """Returns the report for the launcher, which includes where this host will listen."""
+        offers = Offers(
+            master=offer_of(address_of(self.port)) if self.port else "",
+            servers=[offer_of(address) for address in self.server_addresses],
+            probe=self.probe_listeners.offer if self.probe_listeners else "",
+            store=offer_of(address_of(self.store_port)) if self.store_port else "",
+        )
+        return Checked(self.errors, self.warnings, self.digests, offers)
 
     @property
     def server_addresses(self) -> list[str]:
@@ -73,25 +73,25 @@ def host_identity() -> str:
     return "/".join(map(str, (boot, *spaces, os.geteuid())))
 
 
-def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
+def check_host(check: Check) -> HostCheckResult:
     """Changes to the job's directory and runs all checks. May block for the start timeout."""
     result = HostCheckResult()
-    _check_command(fields, result.errors)
+    _check_command(check, result.errors)
     if not result.errors:
-        result.digests = file_digests(fields["scripts"])
-        result.warnings = describe_conflicts(fields["exported"], os.environ)
-    if fields["store"]:
+        result.digests = file_digests(check.scripts)
+        result.warnings = describe_conflicts(check.variables.exported, os.environ)
+    if check.store:
         try:
-            if racks := {**os.environ, **fields["env"], **fields["settings"]}.get(RACKS):
+            if racks := {**os.environ, **check.variables.overrides}.get(RACKS):
                 rack_in_list(socket.gethostname(), racks)
-            _check_network(fields["interfaces"], fields["store"], fields["timeout_s"], result)
+            _check_network(check.interfaces, check.store, check.timeout_s, result)
         except HoraError as error:
             result.errors.append(str(error))
     if not result.errors:
         try:
-            result.port = reserve_port(result.address) if fields["is_first"] else None
-            result.servers = [reserve_port(result.address) for _ in range(fields["servers"])]
-            if fields["store"] and fields["is_elastic"]:
+            result.port = reserve_port(result.address) if check.is_first else None
+            result.servers = [reserve_port(result.address) for _ in range(check.servers)]
+            if check.store and check.is_elastic:
                 result.probe_listeners = Listeners(result.address)
                 result.store_port = reserve_port(result.address)
         except (HoraError, OSError) as error:
@@ -99,22 +99,22 @@ def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
     return result
 
 
-def _check_command(fields: Mapping[str, Any], errors: list[str]) -> None:
-    folder = fields["folder"]
+def _check_command(check: Check, errors: list[str]) -> None:
+    folder = check.folder
     try:
         os.chdir(folder)
     except OSError as error:
         errors.append(f"working folder {folder}: {error.strerror}")
         return
-    environ = {**os.environ, **fields["env"], **fields["settings"]}
-    program = fields["command"][0]
+    environ = {**os.environ, **check.variables.overrides}
+    program = check.command[0]
     if not shutil.which(program, path=environ.get("PATH")):
         searched = "" if "/" in program else f" on PATH={environ.get('PATH', '')}"
         hint = " (--remote-python names another interpreter)" if "python" in program else ""
         errors.append(f"there is no command {program!r}{searched}{hint}")
     errors += [
         f"there is no file {name!r} (looked in {folder})"
-        for name in fields["files"]
+        for name in check.required_files
         if not os.path.isfile(name)
     ]
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from hora.launch.remote.agent_host import AgentHost
+from hora.launch.remote.agent_messages import Probe
 
 STORE = "the store"  # the name of the store among the targets of a probe
 _REPORTS_PER_BROKEN_LINK = 2
@@ -71,9 +72,9 @@ class PartitionDetector:
         self._number += 1
         self._hosts, self._results = hosts, {}
         for host in hosts:
-            targets = {peer.name: peer.probe_address for peer in hosts if peer is not host}
+            targets = {peer.name: peer.offers.probe for peer in hosts if peer is not host}
             targets[STORE] = store
-            host.send("probe", number=self._number, targets=targets, timeout_s=self._timeout_s)
+            host.send(Probe(self._number, targets, self._timeout_s))
 
     def on_rendezvous_complete(self) -> None:
         """Discards all evidence, because the ranks have connected to each other."""

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import itertools
 import os
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from hora.errors import HoraError
 from hora.launch.options.hosts import Host
@@ -18,6 +16,7 @@ from hora.launch.options.python_command import with_interpreter
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.ranks.exported_variables import exported_variables
 from hora.launch.ranks.signals import is_in_slurm_job
+from hora.launch.remote import agent_messages as messages
 from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_protocol import HeartbeatTimeouts
 from hora.launch.remote.script_check import (
@@ -68,7 +67,7 @@ class Preflight:
         self._key = new_job_key()
         self._heartbeats = heartbeats
         self._interfaces = configured_interfaces({**os.environ, **spec.settings})
-        self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
+        self._forwarded = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
         self._exported = exported_variables(os.environ, spec.settings) if spec.horovod else {}
         self._required_files = required_files(spec.command)
         self._scripts = scripts_of(spec.command)
@@ -81,29 +80,22 @@ class Preflight:
         self._store_error = ""
         self.store_host: AgentHost | None = None  # None: the launcher runs the store
 
-    def handle_message(self, agent: AgentHost, message: dict[str, Any]) -> None:
-        """Handles a "hello" or "checked" message."""
-        if message["kind"] == "hello":
-            if message["hora"] != __version__:
-                agent.fail(
-                    f"hora {message['hora']} is installed there, but {__version__} here: "
-                    f"install the same version on all hosts (there: {message['python']})"
-                )
-            agent.address = str(message["address"])
-            agent.stage = Stage.CONNECTED
-            agent.identity = str(message.get("identity", ""))
-            self._reject_duplicate_host(agent)
-            return
-        agent.errors += [f"{agent.name}: {error}" for error in message["errors"]]
-        differences = self._script_versions.compare(agent.name, dict(message["digests"]))
-        for warning in (*differences, *message["warnings"]):
-            self._warnings.setdefault(str(warning), []).append(agent)
-        agent.master = str(message["master"])
-        agent.servers = [str(server) for server in message["servers"]]
-        agent.probe_address = str(message["probe_address"])
-        agent.store_address = str(message["store_address"])
-        agent.stage = Stage.CHECKED
-        agent.set_timeout(None)
+    def on_hello(self, agent: AgentHost, hello: messages.Hello) -> None:
+        """Rejects a host that has another version of hora, or that the job already uses."""
+        if hello.hora != __version__:
+            agent.fail(
+                f"hora {hello.hora} is installed there, but {__version__} here: "
+                f"install the same version on all hosts (there: {hello.python})"
+            )
+        agent.on_hello(hello)
+        self._reject_duplicate_host(agent)
+
+    def on_checked(self, agent: AgentHost, result: messages.Checked) -> None:
+        """Records the result of a host's checks, and compares its scripts."""
+        agent.on_checked(result)
+        differences = self._script_versions.compare(agent.name, result.digests)
+        for warning in (*differences, *result.warnings):
+            self._warnings.setdefault(warning, []).append(agent)
 
     def _reject_duplicate_host(self, agent: AgentHost) -> None:
         """Rejects a host listed under two names, whose ranks would not share memory."""
@@ -128,9 +120,7 @@ class Preflight:
             self._choose_store_address(connected)
         for agent in usable:
             if agent.stage is Stage.CONNECTED:
-                agent.stage = Stage.CHECKING
-                agent.set_timeout(self._check_timeout_s)
-                agent.send("check", **self._check_fields(agent))
+                agent.check(self._check_message(agent), self._check_timeout_s)
 
     def errors(self) -> list[str]:
         """Returns the errors of all hosts and of the store."""
@@ -159,27 +149,31 @@ class Preflight:
             )
         return f"its checks timed out after {self._check_timeout_s:g} s"
 
-    def start_fields(self, agent: AgentHost) -> dict[str, Any]:
-        """Returns the fields of the "start" message, which include the job key."""
-        return {
-            "key": self._key,
-            "job_id": self._job_id,
-            "sizes": [len(other.slots) for other in self._agents],
-            "index": agent.index,
-            "slots": agent.slots,
-            "is_late": agent.is_late,
-            "name": agent.host.address,
-            "master": self._agents[0].master,
-            "horovod": self._spec.horovod,
-            "grace_s": self._spec.grace_s,
-            "is_in_slurm_job": is_in_slurm_job(),
-            "servers": self._servers(),
-            "servers_key": self._servers_key(),
-        }
+    def start_message(self, agent: AgentHost, attempt: int, expected_ranks: int) -> messages.Start:
+        """Returns the request to start the ranks of a host, which includes the job key."""
+        placement = messages.Placement(
+            name=agent.host.address,
+            index=agent.index,
+            slots=agent.slots,
+            sizes=[len(other.slots) for other in self._agents],
+            is_late=agent.is_late,
+            expected_ranks=expected_ranks,
+        )
+        return messages.Start(
+            attempt=attempt,
+            placement=placement,
+            key=self.job_key,
+            master=self._agents[0].offers.master,
+            horovod=self._spec.horovod,
+            grace_s=self._spec.grace_s,
+            is_in_slurm_job=is_in_slurm_job(),
+            servers=self._servers(),
+            servers_key=self._servers_key(),
+        )
 
     def _servers(self) -> list[str]:
         """Returns the addresses of the agents' parameter servers, round-robin over the hosts."""
-        rounds = itertools.zip_longest(*(agent.servers for agent in self._agents))
+        rounds = itertools.zip_longest(*(agent.offers.servers for agent in self._agents))
         return [server for servers in rounds for server in servers if server]
 
     def _servers_key(self) -> str:
@@ -200,9 +194,14 @@ class Preflight:
         return []
 
     @property
+    def job_key(self) -> messages.JobKey:
+        """The id and the key of the current generation."""
+        return messages.JobKey(self._job_id, self._key)
+
+    @property
     def store_address(self) -> str:
         """The offer of the store, or "" if the job has none."""
-        return self.store_host.store_address if self.store_host else self._store_address
+        return self.store_host.offers.store if self.store_host else self._store_address
 
     @property
     def store_endpoint(self) -> RendezvousEndpoint | None:
@@ -211,10 +210,10 @@ class Preflight:
             return None
         return RendezvousEndpoint(self._job_id, self._key, store=self._store_address)
 
-    def renew_store(self, hosts: Sequence[AgentHost]) -> dict[str, str]:
+    def renew_store(self, hosts: Sequence[AgentHost]) -> None:
         """Prepares the store for a generation on ``hosts``, with a new job id and key.
 
-        Returns them and the store's address. Raises HoraError.
+        Raises HoraError.
         """
         self._job_id, self._key = new_job_id(), new_job_key()
         if self._store:
@@ -226,15 +225,18 @@ class Preflight:
             try:
                 self._store = self._start_store()
             except HoraError:  # this host may have lost its address
-                remote = [host for host in hosts if host.store_address and not host.host.is_local]
+                remote = [host for host in hosts if host.offers.store and not host.host.is_local]
                 if not remote:
                     raise
                 self.store_host = remote[0]
-        return {"job_id": self._job_id, "key": self._key, "store": self.store_address}
+
+    def move_store(self, host: AgentHost) -> None:
+        """Lets ``host`` run the store from the next generation on."""
+        self.store_host = host
 
     def on_agent_exited(self) -> None:
         """Takes the store back once no agent is left, because new hosts check against it."""
-        if self.store_host and not any(a.is_used and a.store_address for a in self._agents):
+        if self.store_host and not any(a.is_used and a.offers.store for a in self._agents):
             self.store_host = None
             with contextlib.suppress(HoraError):  # the checks then report the unreachable store
                 self._store = self._store or self._start_store()
@@ -280,7 +282,7 @@ class Preflight:
 
     def _address_to_check(self) -> str:
         """Returns where a new host must connect. A moved store is open only during a generation."""
-        probes = (a.probe_address for a in self._agents if a.is_used and a.probe_address)
+        probes = (a.offers.probe for a in self._agents if a.is_used and a.offers.probe)
         return next(probes, self._store_address) if self.store_host else self._store_address
 
     def _settings_for(self, host: Host) -> dict[str, str]:
@@ -294,24 +296,27 @@ class Preflight:
                 settings[name] = value
         return settings
 
-    def _check_fields(self, agent: AgentHost) -> dict[str, Any]:
+    def _check_message(self, agent: AgentHost) -> messages.Check:
         command = list(self._spec.command)
         if self._ssh.python and not agent.host.is_local:
             command = with_interpreter(command, self._ssh.python)
         inherits_environment = agent.host.is_local or bool(agent.host.srun)
-        return {
-            "command": command,
-            "files": self._required_files,
-            "scripts": self._scripts,
-            "folder": os.getcwd(),
-            "env": self._env,
-            "exported": {} if inherits_environment else self._exported,
-            "settings": self._settings_for(agent.host),
-            "store": self._address_to_check(),
-            "timeout_s": self._spec.start_timeout_s,
-            "is_elastic": self._spec.elastic is not None,
-            "interfaces": self._interfaces,
-            "is_first": agent.index == 0,
-            "servers": self._spec.servers_on_host(agent.index),
-            "heartbeats": dataclasses.asdict(self._heartbeats),
-        }
+        variables = messages.Variables(
+            exported={} if inherits_environment else self._exported,
+            forwarded=self._forwarded,
+            settings=self._settings_for(agent.host),
+        )
+        return messages.Check(
+            command=command,
+            folder=os.getcwd(),
+            required_files=self._required_files,
+            scripts=self._scripts,
+            variables=variables,
+            store=self._address_to_check(),
+            interfaces=list(self._interfaces),
+            timeout_s=self._spec.start_timeout_s,
+            heartbeats=self._heartbeats,
+            is_elastic=self._spec.elastic is not None,
+            is_first=agent.index == 0,
+            servers=self._spec.servers_on_host(agent.index),
+        )
