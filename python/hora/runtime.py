@@ -30,6 +30,7 @@ from hora.errors import (
 from hora.membership.detect import detect, is_elastic, session
 from hora.membership.launcher_protocol import PeerUnreachable
 from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
+from hora.membership.preemption import report_sigterm
 
 try:
     from hora import _core
@@ -74,6 +75,8 @@ _START_TIMEOUT = "HORA_START_TIMEOUT_SECONDS"
 _lock = threading.RLock()  # A signal handler may call shutdown() while init() waits.
 _last_topology: tuple[int, ...] = ()  # The most recent group's topology; initially empty.
 _init_hooks: list[Callable[[], object]] = []
+
+report_sigterm()  # A rank may be preempted before it calls init().
 
 
 def init(
@@ -134,6 +137,7 @@ def retry_on_peer_failure(join: Callable[[], None]) -> None:
 
 def _join(comm: Iterable[int] | Any) -> None:
     normalize_env(os.environ)
+    report_sigterm()  # Ray and Spark start a job in a process that has imported hora.
     if message := first_invalid_variable(os.environ) or _core.config_error():
         session.report_init_failure(message)
         raise UsageError(message)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import selectors
 import shlex
 import signal
@@ -10,6 +11,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from hora._internal.running_clock import RunningClock
+from hora.config.env_vars import get_seconds
+from hora.launch.elastic.endings import describe_early_return
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
@@ -75,6 +78,8 @@ class Job:
         self._clock = RunningClock()
         self._controller.generations.clock = self._clock.now
         self._schedule = ShutdownSchedule()
+        self._waiting_note = ShutdownSchedule()  # pending while too few ranks wait for others
+        self._is_too_small = False
         self._exit_code: int | None = None  # None until an event ends the job
         self._failed: list[Rank] = []  # exited ranks whose root cause is not reported yet
         self._reported: list[Rank] = []
@@ -111,6 +116,7 @@ class Job:
         if self._failed:
             self._report_root_cause()  # the remaining ranks were lost with their hosts
         self._outputs.finish()
+        self._report_unfinished_ranks()
         self._print_summary()
         self._print_hints()
         if self._is_interrupted:
@@ -125,13 +131,14 @@ class Job:
 
     def _poll_once(self) -> None:
         generations = self._controller.generations
-        timers = self._schedule, self._group, self._parent, self._outputs
+        timers = self._schedule, self._waiting_note, self._group, self._parent, self._outputs
         timeouts = [timer.seconds_left() for timer in timers]
         timeouts.append(self._clock.limit(generations.seconds_left()))
         handle_ready(self._selector, min_timeout(*timeouts))
         self._parent.tick()
         self._replace_preempted_ranks()
         generations.advance()
+        self._watch_waiting_ranks()
         self._group.tick()
         self._schedule.tick()
         self._outputs.tick()
@@ -168,6 +175,9 @@ class Job:
         """Restarts the failed ranks of an elastic job, or starts to end the job."""
         if self._is_restarting:
             return
+        if self._exit_code is None:
+            for rank in ranks:
+                rank.count_preemption_as_kill()
         self._controller.on_ranks_exited(ranks)
         if self._running_root_cause and self._running_root_cause in ranks:
             self._on_root_cause_exited(self._running_root_cause)
@@ -218,7 +228,7 @@ class Job:
         for rank in ranks:
             self._terminal.note(
                 f"{describe_failure(rank)} while the other ranks train, so it counts as preempted. "
-                "To end the training, return from the function of hvd.elastic.run on all ranks"
+                "To end the training, return from the function of hvd.elastic.run"
             )
         self._controller.restart_failed(ranks)
         self._report_abandoned(ranks)
@@ -228,6 +238,37 @@ class Job:
                 f"{format_ranks(rank.slot for rank in ranks)}"
             )
             self._shut_down(1, *self._terminate_after(0))
+
+    def _watch_waiting_ranks(self) -> None:
+        """Plans a note once the ranks wait for --min-np, which is due like a stall warning."""
+        was_too_small = self._is_too_small
+        self._is_too_small = self._controller.generations.num_missing > 0
+        if not self._is_too_small:
+            self._waiting_note.cancel()
+        elif not was_too_small:
+            environ = {**os.environ, **self._spec.settings}
+            if delay_s := get_seconds("HORA_STALL_WARNING_SECONDS", environ):  # 0 disables it
+                self._waiting_note.plan((delay_s, self._note_waiting_ranks))
+        self._waiting_note.tick()
+
+    def _note_waiting_ranks(self) -> None:
+        generations = self._controller.generations
+        self._terminal.note(
+            f"{format_ranks(sorted(generations.members))}: waiting for a replacement, because "
+            f"--min-np needs {generations.num_missing} more. The limit is --elastic-timeout"
+        )
+
+    def _report_unfinished_ranks(self) -> None:
+        """Reports the ranks of an elastic job that ended without them, and sets the exit code."""
+        generations = self._controller.generations
+        if self._exit_code is None and self._controller.lost:
+            lost = format_ranks(sorted(rank.slot for rank in self._controller.lost))
+            self._terminal.note(f"the job fails, because it has ended without the result of {lost}")
+            self._exit_code = EXIT_HOST_LOST
+        if message := describe_early_return(generations):
+            self._terminal.note(message)
+        if self._exit_code is None and generations.has_stopped_root:
+            self._exit_code = 1
 
     def _report_abandoned(self, ranks: Sequence[Rank]) -> None:
         for rank in filter(self._controller.is_abandoned, ranks):

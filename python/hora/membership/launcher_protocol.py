@@ -135,6 +135,14 @@ class TrainingFinished(_Message):
     """The sender's ``elastic.run`` has returned."""
 
 
+class SigtermReceived(_Message):
+    """The sender is about to run its handler of SIGTERM."""
+
+
+class SigtermHandled(_Message):
+    """The sender's handler of SIGTERM has returned, and the script continues."""
+
+
 @dataclass(repr=False, eq=False)
 class KeepRanks(_Message):
     """Requests that survivors keep their ranks, even if a new process then becomes rank 0."""
@@ -231,7 +239,7 @@ Message = (
     JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | KeepRanks | PreloadModules
     | PeerUnreachable | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released
     | JobFailed | RanksMissing | TooFewRanks | MembershipChanged | PeerExited | Committed
-    | TrainingStarted | TrainingFinished
+    | TrainingStarted | TrainingFinished | SigtermReceived | SigtermHandled
 )  # fmt: skip
 
 _CLASSES = {cls.__name__: cls for cls in Message.__args__}

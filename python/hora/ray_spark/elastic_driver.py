@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 from hora.errors import HoraError
 from hora.launch.elastic.controller import ElasticController
+from hora.launch.elastic.endings import describe_early_return
 from hora.launch.elastic.generations import Generation
 from hora.launch.options.job_spec import ElasticSpec
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables
@@ -133,6 +134,7 @@ class ElasticDriver:
             wait(self._starting, extra_workers_timeout_s)
             while not self._is_complete:
                 self._poll_once()
+            self._report_early_return()
         except BaseException:
             self.shutdown()
             raise
@@ -141,6 +143,14 @@ class ElasticDriver:
             self.ranks.remove(worker)
         finished = sorted(self._results, key=lambda worker: worker.group_rank)
         return [self._results[worker] for worker in finished]
+
+    def _report_early_return(self) -> None:
+        generations = self._controller.generations
+        message = describe_early_return(generations)
+        if generations.has_stopped_root:
+            raise HoraError(message)
+        if message:
+            self._logger.warning("%s", message)
 
     def shutdown(self) -> None:
         """Kills the workers."""
@@ -261,6 +271,12 @@ class ElasticDriver:
         # The result may arrive before the rank's messages.
         worker.exit_code, worker.has_joined = 0, True
         worker.exit_report.is_training = has_exited = isinstance(result, Exited)
+        worker.exit_report.has_returned = not has_exited
+        if has_exited and result.has_received_sigterm and worker.has_work_left:
+            worker.remote.kill()
+            self.ranks.remove(worker)
+            self._on_lost(worker, WorkerLostError("it has exited after SIGTERM"))
+            return
         self._controller.on_ranks_exited([worker])
         if worker.is_released:
             worker.remote.kill()

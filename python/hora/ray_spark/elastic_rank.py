@@ -6,6 +6,7 @@ import hmac
 import os
 import socket
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from hora._internal.descriptor_limit import raise_descriptor_limit
@@ -16,6 +17,7 @@ from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
+from hora.membership.preemption import count_sigterms
 from hora.membership.store import choose_address, configured_interfaces, start_store
 from hora.membership.topology import HostLayout, RankTopology
 from hora.ray_spark.cluster_task import ClusterTask, call_or_abort, job_environment
@@ -28,8 +30,11 @@ def generation_key(key: str, job_id: str) -> str:
     return hmac.new(bytes.fromhex(key), f"generation {job_id}".encode(), "sha256").hexdigest()
 
 
+@dataclass(frozen=True)
 class Exited:
     """The result of a function that has called ``sys.exit(0)``, as a released rank does."""
+
+    has_received_sigterm: bool
 
 
 class ElasticRank:
@@ -67,13 +72,14 @@ class ElasticRank:
             CHANNEL: str(self._fd), LAUNCHER: "horarun",
             ELASTIC_TIMEOUT: os.environ.get(ELASTIC_TIMEOUT, _DEFAULT_ELASTIC_TIMEOUT_S),
         }  # fmt: skip
+        sigterms = count_sigterms()
         try:
             with job_environment(variables):
                 return call_or_abort(task.function, *task.args, **task.kwargs)
         except SystemExit as exit_request:
             if exit_request.code:
                 raise
-            return Exited()
+            return Exited(has_received_sigterm=count_sigterms() > sigterms)
         finally:
             self._channel.shutdown(socket.SHUT_RDWR)
 

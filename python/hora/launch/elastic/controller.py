@@ -41,9 +41,10 @@ class ElasticController:
         self._is_elastic = elastic is not None
         self._sees_all_ranks = sees_all_ranks
         self._has_commits = False
-        # The ranks that exited with status 0 before the end of their training, as a preemption
-        # handler does, and the generation in which each did.
+        # The ranks that exited with status 0 and may have work left, with their generations. Each
+        # counts as preempted if the job continues, and as finished otherwise.
         self.preempted: dict[Rank, int] = {}
+        self.lost: list[Rank] = []  # the members of this generation that were lost with their hosts
         self._policy = RestartPolicy(elastic) if elastic else None  # None once recovery has failed
 
     # --- events from the transport ---------------------------------------------------------------
@@ -87,8 +88,15 @@ class ElasticController:
         match message:
             case protocol.TrainingStarted():
                 report.is_training = True
+                report.has_returned = False
             case protocol.TrainingFinished():
                 report.is_training = False
+                report.has_returned = True
+            case protocol.SigtermReceived():
+                report.has_received_sigterm = True
+                report.is_handling_sigterm = True
+            case protocol.SigtermHandled():
+                report.is_handling_sigterm = False
             case protocol.MadeProgress():
                 report.made_progress = True
             case protocol.Failure(exit_code):
@@ -98,17 +106,22 @@ class ElasticController:
                 with contextlib.suppress(ValueError):
                     report.reason = ErrorReason(reason)
 
-    def on_ranks_exited(self, ranks: Iterable[Rank]) -> None:
+    def on_ranks_exited(self, ranks: Sequence[Rank]) -> None:
         """Removes exited or lost processes. The caller must then call ``generations.advance``."""
         for rank in ranks:
             may_be_awaited = rank.exit_code != 0 or not rank.has_joined
             if rank.slot in self.generations.members and may_be_awaited:
                 self._notify_peers(rank)
+            has_trained = rank.exit_report.is_training or rank.exit_report.has_returned
+            if rank.slot in self.generations.members and rank.is_lost and has_trained:
+                self.lost.append(rank)
             self.generations.remove(rank)
             if rank.exit_code == 0 and rank.has_work_left:
                 self.preempted[rank] = self.generations.number
-        if not self.generations.members:
-            self.preempted.clear()
+        if self.preempted and not self.generations.members:
+            is_killed = any(rank.was_killed and rank.is_member for rank in ranks)
+            if not self._resumes_from_checkpoint(is_killed):
+                self.preempted.clear()
 
     def _notify_peers(self, rank: Rank) -> None:
         """Reports an exited member to the peers that may wait for it in a rendezvous."""
@@ -139,12 +152,21 @@ class ElasticController:
         """Whether the job has a member left, can resume from a checkpoint, or awaits new hosts."""
         if self.generations.members or self._transport.is_waiting_for_hosts:
             return True
-        return bool(self._policy and self._policy.was_killed and self._transport.has_checkpoint)
+        return self._resumes_from_checkpoint()
+
+    def _resumes_from_checkpoint(self, is_killed: bool = False) -> bool:
+        """Returns whether new processes continue the job if no member is left.
+
+        ``is_killed`` is whether a signal has killed a member that the policy does not know of yet.
+        """
+        if self._policy is None or self.generations.finished:
+            return False
+        return (is_killed or self._policy.was_killed) and self._transport.has_checkpoint
 
     @property
     def has_enough_ranks(self) -> bool:
         """Whether an elastic job still has, or can expect, its minimum number of ranks."""
-        size = len(self.generations.members) + self.num_starting
+        size = len(self.generations.members) + self.num_starting + len(self.preempted)
         return self._policy is not None and self._policy.is_enough(size)
 
     def restart_failed(self, failed: Iterable[Rank]) -> None:
@@ -160,12 +182,17 @@ class ElasticController:
         return self._policy is not None and self._policy.is_abandoned(rank.slot)
 
     def take_preempted(self) -> list[Rank]:
-        """Removes and returns the preempted ranks whose peers have continued to train.
+        """Removes and returns the ranks that exited with status 0 although the job continues.
 
-        Until a peer asks for a new group, the script may as well be exiting on all ranks.
+        Until a peer asks for a new group or is to resume, the script may be exiting on all ranks.
         """
-        continues_after = self.generations.continues_after
-        ranks = [rank for rank, number in self.preempted.items() if continues_after(number)]
+        generations = self.generations
+        is_resuming = not generations.members and self._resumes_from_checkpoint()
+        ranks = [
+            rank
+            for rank, number in self.preempted.items()
+            if is_resuming or generations.continues_after(number)
+        ]
         for rank in ranks:
             del self.preempted[rank]
         return [rank for rank in ranks if rank in self._transport.ranks]  # a slot may be reused
@@ -180,10 +207,12 @@ class ElasticController:
     def stop_recovery(self) -> list[Rank]:
         """Stops restarting ranks. Returns the failed members that the job did not recover from."""
         policy, self._policy = self._policy, None
+        self.preempted.clear()
         return policy.unrecovered if policy else []
 
     def record_reset(self) -> bool:
         """Records the start of a generation. Returns False if it exceeds the reset limit."""
+        self.lost = []
         return self._policy is None or self._policy.record_reset()
 
     def find_root_cause(self, failed: Sequence[Rank]) -> Rank:

@@ -3,7 +3,8 @@
 A *generation* is one group of ranks, from its rendezvous until a member leaves. Processes are
 identified by their *slot*, the rank with which they were started; each generation assigns its own
 ranks. In an elastic job, the remaining members form a new generation after a failure, and a process
-that starts later is a *pending join* until the members re-rendezvous.
+that starts later is a *pending join* until the members re-rendezvous. Once a member has finished
+its training and exited, no process that still trains gets another generation.
 """
 
 from __future__ import annotations
@@ -111,6 +112,8 @@ class Generations:
         self._host_of = {slot: host for host, slots in enumerate(hosts) for slot in slots}
         self.members = set(self._host_of)  # the running slots of the current generation
         self.has_ended = False  # a member has left the current generation
+        self.finished: Rank | None = None  # the first member that has finished and exited
+        self.stopped: set[int] = set()  # the members that were told to exit for that reason
         self.allows_new_root = False  # rank 0 may be a process that has no state yet
         self.orders_by_slot = False  # the ranks of a host always follow the order of its slots
         self._slots_by_size = {self._current.size: self._current.slots}  # of the last generations
@@ -168,6 +171,8 @@ class Generations:
         """Removes a process that exited or was lost. The caller must then call ``advance``."""
         if self._min_size is not None:
             self.has_ended |= rank.slot in self.members
+            if rank.slot in self.members and rank.has_finished and self.finished is None:
+                self.finished = rank
         elif rank.exit_code and not self._failure:
             self._failure = describe_failure(rank)
             if hint := signal_hint(rank, oom_kills=0):
@@ -198,6 +203,18 @@ class Generations:
         """The number of the current generation."""
         return self._current.number
 
+    @property
+    def has_stopped_root(self) -> bool:
+        """Whether rank 0 of the current generation is among the ``stopped`` members."""
+        return any(self.rank_of(slot) == 0 for slot in self.stopped)
+
+    @property
+    def num_missing(self) -> int:
+        """The number of further ranks without which the waiting members cannot continue."""
+        if not self._waiting or self._waiting != self.members:
+            return 0
+        return max(0, (self._min_size or 0) - len(self._candidates))
+
     def continues_after(self, number: int) -> bool:
         """Returns whether members have asked for a later generation than ``number``."""
         return bool(self._waiting) or self._current.number > number
@@ -227,6 +244,8 @@ class Generations:
             for slot in self._candidates:
                 self._transport.send(slot, protocol.JobFailed(self._failure))
             self._waiting, self._pending_joins = set(), set()
+        if self.finished:
+            self._stop_training()
         self._dismiss(set(filter(self.is_unneeded, self._pending_joins)))
         self._notify_of_pending_joins()
         if self._until_eviction() == 0:
@@ -269,6 +288,8 @@ class Generations:
         self.members, self.has_ended = set(self._current.slots), False
         self._waiting, self._retrying, self._pending_joins = set(), set(), set()
         self._waiting_since = self._pending_since = None
+        self.finished = None  # the script has formed this group itself, after its training
+        self.stopped = set()
         for rank in self._transport.ranks:
             if rank.slot in self.members:
                 rank.is_member, rank.has_joined = True, False
@@ -314,6 +335,14 @@ class Generations:
         remaining = (self.members | self._pending_joins) - self._released
         if self._released & self.members and len(remaining) >= max(1, self._min_size or 0):
             self._notify_members()
+
+    def _stop_training(self) -> None:
+        """Dismisses the processes that have asked to join in order to continue the training."""
+        training = {rank.slot for rank in self._transport.ranks if rank.exit_report.is_training}
+        self.stopped |= training & self._waiting
+        self._dismiss(training & self._waiting | self._pending_joins)
+        if not self._waiting:  # no rank waits for the members that are saving their results
+            self._waiting_since = None
 
     def _dismiss_released(self) -> None:
         """Removes released processes, unless the job would become too small or lose its state."""

@@ -38,6 +38,8 @@ def describe_failure(rank: Rank) -> str:
     subject = f"rank {rank.slot} ({rank.location})"
     if rank.exit_report.eviction_reason:
         return f"{subject} was evicted: {rank.exit_report.eviction_reason}"
+    if rank.exit_report.is_preempted:
+        return f"{subject} was preempted: it exited with code 0 after SIGTERM, before it finished"
     return f"{subject} {describe_exit(rank.exit_code)}"
 
 

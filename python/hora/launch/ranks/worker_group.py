@@ -20,6 +20,10 @@ class ExitReport:
     ranks: tuple[int, ...] = ()  # the ranks (current generation) that caused a secondary failure
     made_progress: bool = False  # a replacement would resume from a later commit
     is_training: bool = False  # it has entered hvd.elastic.run, and that call has not returned
+    has_returned: bool = False  # its latest call of hvd.elastic.run has returned
+    has_received_sigterm: bool = False  # and the script has a handler for it
+    is_handling_sigterm: bool = False  # that handler has not returned
+    is_preempted: bool = False  # it exited with status 0, but counts as killed by SIGTERM
     eviction_reason: str = ""  # set if the launcher killed the rank because its peers waited
 
 
@@ -51,8 +55,28 @@ class Rank:
     @property
     def has_work_left(self) -> bool:
         """Whether the process trains in an elastic job or is to join one, and was not dismissed."""
-        is_unfinished = self.exit_report.is_training or not self.is_member
+        report = self.exit_report
+        is_unfinished = report.is_training or report.has_received_sigterm or not self.is_member
         return is_unfinished and not self.is_released and not self.sent_signal
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the process has returned from ``hvd.elastic.run`` and then exited by itself."""
+        has_ended_training = self.exit_report.has_returned and not self.has_work_left
+        is_dismissed = self.is_released or self.sent_signal
+        return self.exit_code == 0 and has_ended_training and not is_dismissed
+
+    def count_preemption_as_kill(self) -> None:
+        """Replaces exit status 0 with that of SIGTERM if the signal has cut the script short.
+
+        A script that handles the signal and then returns from ``hvd.elastic.run`` keeps its status.
+        """
+        report = self.exit_report
+        is_cut_short = report.is_handling_sigterm or not report.has_returned
+        is_preempted = report.has_received_sigterm and is_cut_short and self.has_work_left
+        if self.exit_code == 0 and is_preempted:
+            report.is_preempted = True
+            self.exit_code = -signal.SIGTERM
 
     @property
     def was_killed(self) -> bool:

@@ -78,22 +78,15 @@ from hora.elastic import run
 print("starts", flush=True)
 @run
 def train(_):
-    if os.environ["RANK"] in sys.argv[2:]:
-        return sys.exit(0) if sys.argv[1] == "exit" else None
+    if os.environ["RANK"] in sys.argv[1:]:
+        sys.exit(0)
     hvd.allreduce_(ones(1), "x")
 train(types.SimpleNamespace(sync=int, restore=int, on_reset=int))
 """
 
 
-@pytest.mark.parametrize("ending", [("exit", "0", "1"), ("return", "1")], ids=str)
-def test_rank_that_has_ended_its_training_is_not_replaced(ending):
-    code, out, err = horarun("-np", "2", "--min-np", "1", sys.executable, "-c", _ENDING, *ending)
-    assert (code, out) == (0, "starts\n" * 2), err
-    assert "exited with code 0" not in err
-
-
 def test_rank_that_always_exits_with_status_0_fails_the_job():
-    code, out, err = horarun("-np=2", "--min-np=2", sys.executable, "-c", _ENDING, "exit", "1")
+    code, out, err = horarun("-np=2", "--min-np=2", sys.executable, "-c", _ENDING, "1")
     assert (code, out) == (1, "starts\n" * 4), err
     assert "too few ranks are left for --min-np after the exit of rank 1" in err
     assert err.count("rank 1 is no longer replaced") == 1
