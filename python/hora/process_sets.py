@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from hora import _core
 from hora.core.numpy_ops import allgather_bytes
-from hora.core.ops import forget_names
+from hora.core.ops import count_collectives, forget_names
 from hora.core.worker_topology import current_topology, has_topology
 from hora.errors import MismatchError, NotInitializedError, ResourceError, UsageError
 from hora.membership import detect
@@ -136,6 +136,7 @@ class ProcessSet:
 class _Registration(NamedTuple):
     batch: object  # identical for the sets that one add_process_sets call registered
     objects: list[ProcessSet]  # all objects for the set, starting with the registered one
+    follows_collectives: bool  # the script had run a collective before it added the set
 
 
 global_process_set = ProcessSet(())
@@ -145,6 +146,7 @@ global_process_set.process_set_id = _GLOBAL
 _lock = threading.RLock()  # reentrant because a signal handler may call shutdown()
 # By ID, in order of registration. A set stays registered when the script drops its own object.
 _registered: dict[int, _Registration] = {}
+_exchanges = 0  # the collectives with which the ranks of this group have agreed on sets
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
@@ -175,14 +177,25 @@ def add_process_sets(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
         set_id = _core.add_process_set(each)
         with _lock:
             item.process_set_id = set_id
-            _registered[set_id] = _Registration(batch, [item])
+            _registered[set_id] = _Registration(batch, [item], has_run_collectives())
     return requested
 
 
-def registration_batches() -> list[list[ProcessSet]]:
-    """Returns the registered sets, in order, grouped by the call that registered them."""
+def has_run_collectives() -> bool:
+    """Returns whether this rank has run a collective in its group, except to add or remove sets."""
+    return count_collectives() > _exchanges
+
+
+def registration_batches(*, before_collectives: bool = False) -> list[list[ProcessSet]]:
+    """Returns the registered sets, in order, grouped by the call that registered them.
+
+    With ``before_collectives``, omits those that were added after the script's first collective.
+    """
     with _lock:
-        batches = groupby(_registered.values(), lambda entry: entry.batch)
+        entries = list(_registered.values())
+        if before_collectives:
+            entries = [entry for entry in entries if not entry.follows_collectives]
+        batches = groupby(entries, lambda entry: entry.batch)
         return [[entry.objects[0] for entry in batch] for _, batch in batches]
 
 
@@ -225,11 +238,13 @@ def remove_process_set(process_set: ProcessSet) -> bool:
 
 def unregister_all_process_sets() -> None:
     """Marks all sets except the global one as unregistered, after this process left the group."""
+    global _exchanges  # noqa: PLW0603
     with _lock:
         for entry in _registered.values():
             for item in entry.objects:
                 item.process_set_id = None
         _registered.clear()
+        _exchanges = 0
 
 
 def _resolve_id(process_set: ProcessSet) -> None:
@@ -237,7 +252,7 @@ def _resolve_id(process_set: ProcessSet) -> None:
     if process_set.process_set_id is not None:
         return
     with _lock:
-        for set_id, (_, objects) in _registered.items():
+        for set_id, (_, objects, _) in _registered.items():
             if objects[0]._ranks == process_set._ranks:
                 process_set.process_set_id = set_id
                 objects.append(process_set)
@@ -289,8 +304,8 @@ def _restored(ranks: tuple[int, ...] | None) -> ProcessSet:
     if ranks is None:
         return global_process_set
     with _lock:
-        known = [objects[0] for _, objects in _registered.values() if objects[0]._ranks == ranks]
-    return known[0] if known else ProcessSet(ranks)
+        known = [objects[0] for _, objects, _ in _registered.values()]
+    return next((item for item in known if item._ranks == ranks), ProcessSet(ranks))
 
 
 def _check_new(item: ProcessSet, taken: dict[tuple[int, ...], int]) -> None:
@@ -361,6 +376,8 @@ def _agree_on_change(
 
 def _exchange(text: str) -> list[str]:
     """Returns the text of every rank."""
+    global _exchanges  # noqa: PLW0603
+    _exchanges += 1
     parts = allgather_bytes(text.encode(), "process_sets.agree", _core.Options(_core.ALLGATHER))
     return [part.decode() for part in parts]
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import enum
 import sys
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
 from hora import _core
@@ -141,6 +142,24 @@ def save_sequence_counters() -> None:
     """Saves every counter. Call this on all ranks at a point that new ranks also reach."""
     for counter in SequenceCounter._all:
         counter.save()
+
+
+@contextmanager
+def initial_sequence_counters() -> Iterator[None]:
+    """Numbers the enclosed calls as a new process does, and then restores the saved values."""
+    for counter in SequenceCounter._all:
+        counter._next = {}
+    try:
+        yield
+    finally:
+        for counter in SequenceCounter._all:
+            if counter._name:
+                counter._next = dict(counter._saved)
+
+
+def count_collectives() -> int:
+    """Returns the number of submitted operations, including those of torch.distributed groups."""
+    return _core.metrics()["submitted"] if _core.is_initialized() else 0
 
 
 def dump_sequence_counters() -> dict[str, dict[int, int]]:

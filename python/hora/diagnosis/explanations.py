@@ -21,6 +21,7 @@ from hora._internal.stack_trace import frames_of_main_thread
 from hora.diagnosis.advice import DDP_FORWARD_REMEDY, uneven_batches
 from hora.diagnosis.call_site import is_in_ddp_forward, reduces_gradients
 from hora.diagnosis.collect import collect_reports
+from hora.diagnosis.elastic_stalls import elastic_stalls
 from hora.diagnosis.report import Pending, Report, own_report
 from hora.diagnosis.wait_graph import WaitGraph
 
@@ -79,12 +80,16 @@ def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> s
     is_fault = explanation is not None and explanation.is_fault
     if only_faults and not is_fault:
         return ""
-    if explanation:
+    if elastic_stalls.is_admitting and not is_fault:
+        message = elastic_stalls.describe_admission(missing=cause)
+        message += f" {explanation.conclusion}" if explanation else ""
+    elif explanation:
         message, cause = explanation.after(message), explanation.cause
+    advice = elastic_stalls.describe_deadlock() if is_fault else elastic_stalls.adapt_advice(advice)
     token = secrets.token_hex(8)
     if arbiter and arbiter(f"warned: {cause}", token, _WARNING_TTL_S) not in (token, None):
         return ""
-    return escape(message if is_fault else f"{message} {advice}".rstrip())
+    return escape(f"{message} {advice}".rstrip())
 
 
 def explain_failure(message: str, is_mismatch: bool) -> str:

@@ -5,15 +5,16 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
 from hora._internal.script_warnings import warn
-from hora.core.ops import save_sequence_counters
+from hora.core.ops import initial_sequence_counters, save_sequence_counters
+from hora.diagnosis.elastic_stalls import elastic_stalls
 from hora.elastic.stages.replay import Replay, stages
 from hora.elastic.stages.signature import signature_of
-from hora.elastic.state import BaseState, wait_for_device
+from hora.elastic.state import BaseState, jax_collectives, wait_for_device
 from hora.errors import (
     HoraError,
     HostsUpdatedInterrupt,
@@ -27,9 +28,11 @@ from hora.errors import (
 from hora.membership import detect
 from hora.membership.launcher_protocol import KeepRanks, Message, TrainingFinished, TrainingStarted
 from hora.membership.launchers.horarun import NoNextGroupError
+from hora.membership.root_cause import find_rank_loss, unwrap_error
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
+    has_run_collectives,
     registration_batches,
     remove_process_set,
     unregistered,
@@ -75,6 +78,11 @@ class Attempts:
             stack, state = self._current
             stack.enter_context(context(state))
 
+    @property
+    def has_contexts(self) -> bool:
+        """Whether an attempt recovers more than the state."""
+        return bool(self._contexts)
+
     @contextmanager
     def enter(self, state: Recoverable) -> Iterator[None]:
         """Runs the enclosed block as an attempt."""
@@ -98,7 +106,8 @@ def run(
 
     The wrapper synchronizes the state to the last commit and calls ``func``. It forms a new group
     and calls ``func`` again when a rank fails, or when ``state.commit()`` finds a process waiting
-    to join. Errors that are not caused by a lost rank propagate.
+    to join. It also recognizes a lost rank in the errors of PyTorch, TensorFlow and JAX. Other
+    errors propagate. Once a rank has returned from ``func`` and exited, the job ends.
 
     A script may make several such calls. In a new process, a call that the job has finished loads
     its final state and returns its recorded value, without running ``func``.
@@ -126,9 +135,17 @@ def run(
     return cast("Callable[Concatenate[_State, _Params], _Result]", call)
 
 
+class _Setup(NamedTuple):
+    """The collectives of the script before its first call, which every new process repeats."""
+
+    has_collectives: bool  # other than those that add process sets
+    early_sets: list[list[ProcessSet]]  # the sets that the script adds before those collectives
+
+
 class _Call:
     """One call of an elastic function, with all its attempts."""
 
+    _setup = _Setup(False, [])
     # A new process registers the process sets of its first call before it meets the other ranks.
     _first_sets: ClassVar[list[list[ProcessSet]]] = []
     _needs_reset = False  # a group has formed since the last sync, possibly in a skipped call
@@ -139,31 +156,43 @@ class _Call:
         self._recorder = self._hooks._stage_recorder
         self._sets = registration_batches()
         self._started_stage: int | None = None  # the state has a commit of this stage
-        if not (stages.index or stages.is_nested) or not detect.session.may_replace_ranks():
+        self._has_reset_first = False  # the callbacks have run in the current group
+        if not detect.session.may_replace_ranks():
             _Call._first_sets = self._sets
+            _Call._setup = _Setup(False, self._sets)
+        elif not (stages.index or stages.is_nested):
+            _Call._first_sets = self._sets
+            has_collectives = has_run_collectives() and not attempts.has_contexts
+            early_sets = registration_batches(before_collectives=has_collectives)
+            _Call._setup = _Setup(has_collectives, early_sets)
         elif self._sets == _fitting(_Call._first_sets):  # the group may grow again
             self._sets = _Call._first_sets
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Returns the result of ``function``, or the recorded one if the job has finished it."""
         first_rank, first_size = runtime.rank(), runtime.size()
+        is_new_group = False
         try:
             while True:
                 try:
-                    if replay := stages.catch_up():
-                        return self._skip(replay)
-                    result = self._attempt(function)
+                    with _unwrapping_rank_loss(), elastic_stalls.retrying():
+                        if replay := self._meet_ranks(is_new_group):
+                            return self._skip(replay)
+                        result = self._attempt(function)
                     break
                 except HostsUpdatedInterrupt:
                     pass
                 except HoraError as error:
                     if _is_fatal(error):
                         raise
+                    if jax := jax_collectives():
+                        jax.discard_failed_programs()
                     if self._started_stage is not None:
                         self._state.restore()
                 if self._started_stage is None:
                     self._recorder.hold()
-                _form_new_group(_Call._first_sets)
+                _form_new_group()
+                is_new_group = True
                 _Call._needs_reset = True
                 if runtime.size() == first_size and runtime.rank() != first_rank:
                     _warn_of_new_rank(first_rank)
@@ -175,13 +204,51 @@ class _Call:
         finally:
             self._hooks._on_exit()
 
+    def _meet_ranks(self, is_new_group: bool) -> Replay | None:
+        """Matches the setup code of new processes, and waits until they make this call too."""
+        elastic_stalls.is_admitting = is_new_group
+        if is_new_group:
+            _add_missing(_Call._setup.early_sets)
+            self._has_reset_first = self._may_reset_first()
+            if self._has_reset_first:
+                self._reset_first()
+            _add_missing(_Call._first_sets)
+        replay = stages.catch_up()
+        elastic_stalls.is_admitting = False
+        return replay
+
+    def _may_reset_first(self) -> bool:
+        """Returns whether the reset callbacks precede hora's own collectives, as in Horovod.
+
+        They must if a new process waits for them in its setup code. Otherwise they follow the
+        collectives that restore what they may use: groups, process sets or a ``TorchState``.
+        """
+        if _Call._setup.has_collectives:
+            return True
+        has_later_sets = self._sets != _Call._first_sets
+        return not (attempts.has_contexts or has_later_sets or self._hooks._resumes_before_reset)
+
+    def _reset_first(self) -> None:
+        if not self._hooks._resumes_before_reset:
+            self._start_stage()  # so that a further failure undoes the callbacks
+        with initial_sequence_counters() if _Call._setup.has_collectives else nullcontext():
+            self._hooks._reset_first(self._state.on_reset)
+            wait_for_device()
+        _Call._needs_reset = False
+
     def _skip(self, replay: Replay) -> Any:
         if replay.is_shared:
             _register(self._sets)
             with attempts.enter(self._state):  # connects the groups for the code after the call
                 pass
         self._hooks._is_stale = False
-        return stages.skip(self._recorder, replay)
+        result = stages.skip(self._recorder, replay)
+        # The final state of the call has replaced the effect of the reset callbacks.
+        if self._has_reset_first and not _Call._setup.has_collectives:
+            _Call._needs_reset = True
+        elif self._has_reset_first and not replay.is_shared:
+            stages.is_stale = True  # this rank cannot run their collectives again alone
+        return result
 
     def _attempt(self, function: Callable[[], Any]) -> Any:
         """Synchronizes the state and calls the function."""
@@ -204,13 +271,16 @@ class _Call:
             )
         return result
 
-    def _synchronize(self) -> None:
+    def _start_stage(self) -> None:
         if self._started_stage != stages.index:
             if not stages.is_nested:
                 self._hooks._is_stale = stages.is_stale
                 self._recorder.enter(stages.index, self._signature)
             self._started_stage = stages.index
             self._hooks._before_sync()
+
+    def _synchronize(self) -> None:
+        self._start_stage()
         if _Call._needs_reset:
             self._state.on_reset()
         self._state.sync()
@@ -237,6 +307,18 @@ def _warn_of_new_rank(first_rank: int) -> None:
     )
 
 
+@contextmanager
+def _unwrapping_rank_loss() -> Iterator[None]:
+    """Raises hora's error for a lost rank in place of a framework's error that quotes it."""
+    try:
+        yield
+    except Exception as error:
+        cause = find_rank_loss(error) or unwrap_error(error)
+        if cause is not error and isinstance(cause, HoraError) and not _is_fatal(cause):
+            raise cause from error
+        raise
+
+
 def _is_fatal(error: HoraError) -> bool:
     if isinstance(error, _RANK_LOCAL_ERRORS):
         return _core.failed_rank() in (-1, runtime.rank())  # -1: no rank has failed
@@ -249,31 +331,35 @@ def _init() -> None:
     except (PeerFailedError, ShutDownError):  # a peer failed during initialization
         if not detect.is_elastic():
             raise
-        _form_new_group([])
+        _form_new_group()
 
 
-def _form_new_group(sets: list[list[ProcessSet]]) -> None:
-    """Leaves the group and forms a new one with the ranks that are still running.
-
-    Registers ``sets`` again, to match the calls that a new process makes before it starts training.
-    """
+def _form_new_group() -> None:
+    """Leaves the group and forms a new one with the ranks that are still running."""
 
     def rejoin() -> None:
         runtime.shutdown()
         detect.session.invalidate_rendezvous()
         runtime.init()
-        _register(sets)
 
+    position = (runtime.rank(), runtime.size()) if runtime.is_initialized() else None
     runtime.retry_on_peer_failure(rejoin)
+    if (jax := jax_collectives()) and position != (runtime.rank(), runtime.size()):
+        jax.discard_compiled_programs()
 
 
 def _register(sets: list[list[ProcessSet]]) -> None:
-    """Registers the sets that fit the group, and removes all others. Collective."""
+    """Removes all other sets, and registers those that fit the group. Collective."""
     wanted = [item for batch in sets for item in batch]
     for batch in registration_batches():
         for item in batch:
             if item not in wanted:
                 remove_process_set(item)
+    _add_missing(sets)
+
+
+def _add_missing(sets: list[list[ProcessSet]]) -> None:
+    """Registers the sets that fit the group, unless they are registered. Collective."""
     for batch in _fitting(sets):
         if missing := unregistered(batch):
             add_process_sets(missing)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -33,12 +34,25 @@ def wait_for_device() -> None:
     """
     if _core.is_initialized() and _core.chosen_device() is not None:
         _core.wait_for_device()
+    _wait_for_jax()
+
+
+def jax_collectives() -> Any:
+    """Returns ``hora.frameworks.jax_collectives``, or None if the script has not used it."""
+    return sys.modules.get("hora.frameworks.jax_collectives")
+
+
+def _wait_for_jax() -> None:
+    """JAX returns arrays before it has computed them, and a failed collective invalidates them."""
+    if jax := jax_collectives():
+        jax.wait_for_programs()
 
 
 class BaseState:
     """Counts commits, runs the reset callbacks and admits waiting ranks."""
 
     _has_diverged = False  # whether DivergenceWarning was issued in this group
+    _resumes_before_reset = False  # on_reset first loads a commit, which takes collectives
     _is_stale = False  # the state lacks the result of an earlier stage until it is synchronized
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None) -> None:
@@ -48,8 +62,9 @@ class BaseState:
     def register_reset_callbacks(self, callbacks: Sequence[Callable[[], Any]]) -> None:
         """Registers functions to call after a new group has formed, before ``sync``.
 
-        A ``TorchState`` also calls them when it resumes with another number of ranks after a
-        restart. Use them to update values that depend on ``hvd.size()``, such as the learning rate.
+        Use them to update values that depend on ``hvd.size()``, such as the learning rate, and to
+        repeat the collectives that a new rank runs before the training function. A ``TorchState``
+        also calls them when it resumes with another number of ranks after a restart.
         """
         self._reset_callbacks.extend(callbacks)
 
@@ -88,6 +103,7 @@ class BaseState:
             self._has_diverged = True
             self._warn_of_divergence(digest)
         if is_awaited:
+            _wait_for_jax()
             raise HostsUpdatedInterrupt
 
     def newest_rank(self) -> int:
@@ -118,6 +134,10 @@ class BaseState:
 
     def _before_sync(self) -> None:
         """Runs on a new process where the surviving ranks run ``on_reset``."""
+
+    def _reset_first(self, on_reset: Callable[[], None]) -> None:
+        """Calls ``on_reset`` in a new group, without a collective of hora's own."""
+        on_reset()
 
     def _on_interrupt(self) -> None:
         """Runs after ``HostsUpdatedInterrupt``, before the rank leaves its group."""

@@ -11,6 +11,7 @@ Shapes are static: all ranks pass ``allgather`` the same number of rows, and ``a
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from typing import Any
 
 import jax
 import numpy
-from jax._src import effects
+from jax._src import dispatch, effects
 from jax.experimental import io_callback
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
@@ -27,6 +28,7 @@ from hora import runtime
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
 from hora.frameworks.buckets import BucketedAllreduce
+from hora.membership.root_cause import recording_errors
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 _Function = Callable[[list[Any]], Sequence[Any]]
@@ -59,7 +61,34 @@ class _Collective:
     def stage(self, *arrays: Any) -> list[Any]:
         pairs = zip(self.shapes, arrays, strict=True)
         results = [jax.ShapeDtypeStruct(shape, array.dtype) for shape, array in pairs]
-        return list(io_callback(self.run_on_host, results, *arrays, ordered=True))
+        return list(_call_in_order(self.run_on_host, results, *arrays))
+
+
+def _call_in_order(function: Callable[..., Any], results: Any, *arrays: Any) -> Any:
+    """Stages a host callback whose errors the retry loop recognizes inside JAX's."""
+
+    def call(*values: Any) -> Any:
+        with recording_errors():
+            return function(*values)
+
+    return io_callback(call, results, *arrays, ordered=True)
+
+
+def wait_for_programs() -> None:
+    """Blocks until the programs with collectives have finished. Raises the error of one."""
+    jax.effects_barrier()
+
+
+def discard_failed_programs() -> None:
+    """Waits for the programs of a failed group. Later ones would otherwise inherit their error."""
+    with contextlib.suppress(jax.errors.JaxRuntimeError, ValueError):
+        wait_for_programs()
+    dispatch.runtime_tokens.clear()
+
+
+def discard_compiled_programs() -> None:
+    """Makes JAX trace again, because shapes and gradients depend on the rank and the size."""
+    jax.clear_caches()
 
 
 def _evaluate(*arrays: Any, collective: _Collective) -> list[Any]:
@@ -155,7 +184,7 @@ def allreduce_in_buckets(bucketed: BucketedAllreduce, arrays: Sequence[Any]) -> 
     arrays = [jax.numpy.asarray(array) for array in arrays]
     for number, bucket in enumerate(bucketed.early_buckets() if is_traced(arrays) else ()):
         inputs = [jax.lax.stop_gradient(arrays[index]) for index in bucket]
-        io_callback(functools.partial(bucketed.start, number), None, inputs, ordered=True)
+        _call_in_order(functools.partial(bucketed.start, number), None, inputs)
     shapes = [array.shape for array in arrays]
     collective: _Collective = _Collective(
         "allreduce", bucketed.run, shapes, lambda group: collective(*group)
@@ -166,7 +195,7 @@ def allreduce_in_buckets(bucketed: BucketedAllreduce, arrays: Sequence[Any]) -> 
 def flag_from_host(function: Callable[[], bool]) -> Any:
     """Returns ``function()`` as a float32 scalar. The program calls it each time that it runs."""
     result = jax.ShapeDtypeStruct((), numpy.float32)
-    return io_callback(lambda: numpy.float32(function()), result, ordered=True)
+    return _call_in_order(lambda: numpy.float32(function()), result)
 
 
 def call_on_host_if(
@@ -175,7 +204,7 @@ def call_on_host_if(
     """Makes the program call ``function`` with NumPy arrays, in order with its collectives."""
 
     def call() -> None:
-        io_callback(lambda *values: function(values), None, *arrays, ordered=True)
+        _call_in_order(lambda *values: function(values), None, *arrays)
 
     jax.lax.cond(condition, call, lambda: None)
 

@@ -11,7 +11,6 @@ model.fit(data, initial_epoch=state.epoch, epochs=10, callbacks=callbacks)
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -46,7 +45,7 @@ def run(func: Callable[..., Any]) -> Callable[..., Any]:
 
 @contextlib.contextmanager
 def _detecting_peer_failure() -> Iterator[None]:
-    """Raises hora's error for a lost or stalled rank, which a graph reports with another class."""
+    """Raises hora's error for a lost rank, also if a graph reports only a consequence of it."""
     try:
         yield
     except (HoraError, HostsUpdatedInterrupt):
@@ -54,9 +53,6 @@ def _detecting_peer_failure() -> Iterator[None]:
     except Exception as error:
         if (rank := _core.failed_rank()) >= 0:
             raise PeerFailedError(f"rank {rank} has failed: {error}", ranks=[rank]) from error
-        execution = sys.modules.get("hora.frameworks.tensorflow.execution")
-        if execution and (stall := execution.stall_error()):
-            raise stall from error
         raise
 
 

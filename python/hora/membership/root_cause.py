@@ -7,14 +7,17 @@ all use this module, so that they report the same rank.
 from __future__ import annotations
 
 import copy
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TypeVar
 
 from hora.errors import (
     ErrorReason,
     HoraError,
+    HostsUpdatedInterrupt,
     PeerFailedError,
     ShutDownError,
     StallError,
@@ -22,6 +25,7 @@ from hora.errors import (
 )
 
 _Key = TypeVar("_Key")
+RANK_LOST = (PeerFailedError, ShutDownError, StallError)
 # DDP raises the error of its first bucket, after each later bucket has failed with its own message.
 _wrapped_errors: deque[HoraError] = deque(maxlen=4096)
 
@@ -46,20 +50,53 @@ def record_wrapped_error(error: BaseException) -> None:
         _wrapped_errors.append(copy.copy(error))  # without the traceback, which holds tensors
 
 
+@contextmanager
+def recording_errors() -> Iterator[None]:
+    """Encloses a callback of a JAX program or a TensorFlow graph, which wraps its errors too."""
+    try:
+        yield
+    except HoraError as error:
+        record_wrapped_error(error)
+        raise
+
+
+def find_rank_loss(error: BaseException) -> BaseException | None:
+    """Returns the loss of a rank that a framework has wrapped in ``error`` or in its context.
+
+    A script's handler or ``finally`` block may raise an error of its own after the failed step.
+    """
+    handled: BaseException | None = error
+    while handled is not None and not isinstance(handled, (HoraError, HostsUpdatedInterrupt)):
+        if isinstance(cause := unwrap_error(handled), RANK_LOST):
+            return cause
+        handled = handled.__context__
+    return None
+
+
 def unwrap_error(error: BaseException) -> BaseException:
     """Returns a copy of the ``HoraError`` that ``error`` or its causes quote, or ``error``.
 
-    A plain ``RuntimeError`` may quote a recorded error, or the one in whose handler it was raised.
+    A framework's error may quote a recorded error, or the one in whose handler it was raised.
     """
     for cause in _causes(error):
         if isinstance(cause, HoraError):
             break
-        if type(cause) is RuntimeError:
+        if _is_framework_error(cause):
             candidates = [*_wrapped_errors, cause.__context__]
             for candidate in reversed(candidates):
                 if isinstance(candidate, HoraError) and str(candidate) in str(cause):
                     return copy.copy(candidate)
     return error
+
+
+def _is_framework_error(error: BaseException) -> bool:
+    """Returns whether PyTorch, JAX or TensorFlow uses this class for the error of a callback."""
+    classes: list[type] = []
+    if jax_errors := sys.modules.get("jax.errors"):
+        classes += [jax_errors.JaxRuntimeError, ValueError]  # the latter after the first call
+    if tensorflow := sys.modules.get("tensorflow"):
+        classes.append(tensorflow.errors.OpError)
+    return type(error) is RuntimeError or isinstance(error, tuple(classes))
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:

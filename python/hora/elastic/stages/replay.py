@@ -14,10 +14,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from hora import _core, runtime
+from hora import runtime
 from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
-from hora.core.ops import dump_sequence_counters, load_sequence_counters, reset_count
+from hora.core.ops import (
+    count_collectives,
+    dump_sequence_counters,
+    load_sequence_counters,
+    reset_count,
+)
 from hora.elastic.references import array_bytes
 from hora.elastic.stages.log import Call, Record, StageLog
 from hora.elastic.stages.plan import Jump, Report, Skip, plan_catch_up
@@ -84,17 +89,17 @@ class Stages:
         finally:
             self._depth -= 1
             self.is_nested = self._depth > 1
-            self._collectives = reset_count(), _count_collectives()
+            self._collectives = reset_count(), count_collectives()
 
     @contextmanager
     def optional_collectives(self) -> Iterator[None]:
         """Encloses collectives that a new process omits, so they are allowed between two calls."""
-        before = _count_collectives()
+        before = count_collectives()
         try:
             yield
         finally:
             group, count = self._collectives
-            self._collectives = group, count + _count_collectives() - before
+            self._collectives = group, count + count_collectives() - before
 
     def add_obstacle(self, reason: str) -> None:
         """Records that a process which skips the current stage cannot run the later ones."""
@@ -105,7 +110,7 @@ class Stages:
         is_same_state = self._last_state() is state
         is_repeated = is_same_state and signature == last.signature and not self._obstacle
         group, count = self._collectives
-        if stage and _count_collectives() > (count if group == reset_count() else 0):
+        if stage and count_collectives() > (count if group == reset_count() else 0):
             self._obstacle = self._obstacle or (
                 f"the script runs collectives between calls {stage} and {stage + 1}, and a new "
                 "process would run them alone. Move them into an elastic function"
@@ -263,11 +268,6 @@ class Stages:
             self._log.append(Record(*fields, 0, 0, *[f"cannot record the call: {error}"] * 2))
         read_final = functools.partial(self._log.read_state, self.index)
         recorder.finish(None if result_error else (result,), read_final)
-
-
-def _count_collectives() -> int:
-    """Returns the number of submitted operations, including those of torch.distributed groups."""
-    return _core.metrics()["submitted"] if _core.is_initialized() else 0
 
 
 def _serialize(

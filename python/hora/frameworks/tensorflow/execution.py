@@ -18,10 +18,11 @@ import tensorflow as tf
 
 from hora import _core
 from hora.core.ops import reset_count
-from hora.errors import MismatchError, StallError
+from hora.errors import MismatchError
 from hora.frameworks.buckets import BucketedAllreduce
 from hora.frameworks.tensorflow import completion, ordering
 from hora.frameworks.tensorflow.errors import as_tensorflow_errors, check_not_compiled, usage_error
+from hora.membership.root_cause import recording_errors
 from hora.process_sets import ProcessSet, id_of
 
 _FORWARD = -1  # the execution number of a collective that is not a gradient
@@ -72,7 +73,6 @@ class _InFlight:
     def __init__(self) -> None:
         self._submitted: dict[int, tuple[Submitted, completion.Signal]] = {}
         self._completions = completion.CompletionThread()
-        self._stall: tuple[int, StallError] | None = None  # (group number, error)
         self._tokens = itertools.count()
         self._executions: dict[int, collections.Counter[str]] = {}
         self._group = reset_count()
@@ -99,24 +99,11 @@ class _InFlight:
     def finish(self, token: Any) -> Any:
         submitted, signal = self._submitted.pop(int(token))
         self._completions.release(signal)
-        return self.recording_stall(submitted.finish)
-
-    def recording_stall(self, function: Callable[[], Any]) -> Any:
-        try:
-            return function()
-        except StallError as error:
-            self._stall = reset_count(), error
-            raise
-
-    def stall_error(self) -> StallError | None:
-        """Returns the error of a stall in a graph, if it has stopped the current group."""
-        group, error = self._stall or (None, None)
-        return error if group == reset_count() else None
+        return submitted.finish()
 
 
 _in_flight = _InFlight()
 forget_executions = _in_flight.forget_executions
-stall_error = _in_flight.stall_error
 
 
 def run(collective: Collective, name: Name | str | None, tensors: Sequence[Any]) -> list[Any]:
@@ -167,9 +154,17 @@ def call_on_host(function: Callable[[Sequence[Any]], None], tensors: Sequence[An
         with as_tensorflow_errors():
             function([tensor.numpy() for tensor in tensors])
         return
-    tf.numpy_function(
-        lambda *arrays: _in_flight.recording_stall(lambda: function(arrays)), tensors, []
-    )
+    _add_callback(lambda *arrays: function(arrays), tensors, [])
+
+
+def _add_callback(function: Callable[..., Any], tensors: Sequence[Any], dtypes: list[Any]) -> Any:
+    """Adds a Python operation whose errors the retry loop recognizes inside TensorFlow's."""
+
+    def call(*arrays: Any) -> Any:
+        with recording_errors():
+            return function(*arrays)
+
+    return tf.numpy_function(call, tensors, dtypes)
 
 
 def _run_eagerly(collective: Collective, name: str | None, tensors: Sequence[Any]) -> list[Any]:
@@ -216,10 +211,10 @@ def _add_to_graph(
         if collective.bucketed is not None:
             _start_buckets(collective.bucketed, tensors)
         dtypes = [tf.int64, tf.int64, tf.string]
-        token, number, signal = tf.numpy_function(submit, [execution, *tensors], dtypes)
+        token, number, signal = _add_callback(submit, [execution, *tensors], dtypes)
         dtypes = [tf.string, tf.int64, *(spec.dtype for spec in specs)]
         with tf.control_dependencies([completion.wait_for(signal)]):
-            mismatch, *results = tf.numpy_function(collect, [token, number], dtypes)
+            mismatch, *results = _add_callback(collect, [token, number], dtypes)
         with tf.control_dependencies([_fail_precondition(mismatch)]):
             number, *outputs = tf.identity_n(results)
     number.set_shape([])
@@ -232,7 +227,7 @@ def _start_buckets(bucketed: BucketedAllreduce, tensors: Sequence[Any]) -> None:
     """Adds an operation for each bucket. The enclosing scope orders them before the collective."""
     for number, bucket in enumerate(bucketed.early_buckets()):
         inputs = [tensors[index] for index in bucket]
-        tf.numpy_function(lambda *arrays, n=number: bucketed.start(n, arrays), inputs, [])
+        _add_callback(lambda *arrays, n=number: bucketed.start(n, arrays), inputs, [])
 
 
 def _fail_precondition(message: Any) -> Any:

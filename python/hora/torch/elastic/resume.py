@@ -43,6 +43,8 @@ class Status(NamedTuple):
     is_stale: bool = False  # the state lacks the result of an earlier stage
     stage: Stage = Stage()
     loaded: int = -1  # the state includes the checkpoints up to this number, from earlier stages
+    has_reset: bool = False  # the rank has already run the reset callbacks in this group
+    has_reset_changes: bool = False  # and they have changed its state
 
 
 class Resumed(NamedTuple):

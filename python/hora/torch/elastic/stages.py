@@ -156,6 +156,7 @@ class TorchStageRecorder(StageRecorder):
         is_exact = is_own or self._load_from_peer(data, key, unchanged)
         self.loaded = self._state._commits = commits
         self._state._must_resume = False
+        self._state._reset_changes = None  # they apply to an earlier state
         return is_exact
 
     def _load_from_peer(self, data: Any, key: Any, unchanged: list[str]) -> bool:

@@ -20,6 +20,7 @@ from hora.frameworks.objects import allreduce_max
 from hora.membership import detect
 from hora.torch.elastic.distributed.fsdp import find_layouts
 from hora.torch.elastic.object_state import ObjectState
+from hora.torch.elastic.reset_changes import apply_changes, record_changes
 from hora.torch.elastic.resume import REPLICAS, Resumed, Status, resume, warn_of_lost_states
 from hora.torch.elastic.stages import STAGE, Stage, TorchStageRecorder
 from hora.torch.elastic.state.broadcasts import (
@@ -73,6 +74,7 @@ class TorchState(ObjectState):
         UsageError: A value could not be restored. ``commit`` raises it for later values.
     """
 
+    _resumes_before_reset = True
     _memory_in_use = False  # the first state has horarun's memory until another one trains
     _memory_owner: ClassVar[Callable[[], TorchState | None]] = staticmethod(lambda: None)
     _trained_directories: ClassVar[set[Path]] = set()
@@ -107,6 +109,8 @@ class TorchState(ObjectState):
         self._resumed_in: int | None = None  # the group in which _resume last started
         self._resumed: Resumed | None = None  # set between _resume and the end of sync
         self._needs_reset = False  # sync has to run the reset callbacks
+        self._reset_in: int | None = None  # the group in which the callbacks ran before _resume
+        self._reset_changes: Any = None  # their effect, until the end of sync
         self._is_survivor = False  # this process has completed a sync
         self._is_saved = False  # commit raised an exception after it had saved
         self._agreement: _Agreement | None = None  # set while all ranks save together
@@ -325,13 +329,17 @@ class TorchState(ObjectState):
 
     def on_reset(self) -> None:
         """Loads the commit to resume from in a new group, and runs the callbacks. Collective."""
-        if self._resumed_in not in (None, reset_count()):
+        if self._resumed_in not in (None, reset_count()) and self._reset_in != reset_count():
             self._resume(is_resetting=True)
         self._needs_reset = False
         super().on_reset()
 
+    def _reset_first(self, on_reset: Callable[[], None]) -> None:
+        self._reset_in = reset_count()
+        self._reset_changes = record_changes(self._contents, on_reset)
+
     def _before_sync(self) -> None:
-        if self._resumed is None and not self._is_survivor:
+        if self._resumed is None and (not self._is_survivor or self._reset_in == reset_count()):
             self._resume(is_resetting=False)
 
     def sync(self) -> None:
@@ -345,6 +353,7 @@ class TorchState(ObjectState):
             if self._needs_reset:
                 self.on_reset()
             self._broadcast_from(self.newest_rank())
+            self._apply_reset_changes()
             for entry in self._contents.entries():
                 entry.after_sync()
             self._contents.prepare_loaders()
@@ -359,9 +368,17 @@ class TorchState(ObjectState):
                 barrier()  # the next commit may overwrite the shared memory of the previous group
         finally:
             self._agreement = self._resumed = self._positions = None
+            self._reset_in = None
+            self._reset_changes = None
         if not self._is_survivor:
             self._is_survivor = True
             self._stages.discard_end()
+
+    def _apply_reset_changes(self) -> None:
+        """Repeats the effect of the callbacks that ran before the commit was loaded. Collective."""
+        statuses = self._resumed.statuses if self._resumed else []
+        if ranks := [rank for rank, item in enumerate(statuses) if item.has_reset_changes]:
+            apply_changes(self._contents, self._reset_changes, ranks[0])
 
     def newest_rank(self) -> int:
         """Returns a rank that holds the newest commit. Collective."""
@@ -393,6 +410,10 @@ class TorchState(ObjectState):
             depth = 1 if self._has_own_save else 2  # a subclass keeps only its last commit
             names = [*contents.names, *contents.nested_data()]
             status = Status(names, *flags, self._is_stale, self._stages.stage, self._stages.loaded)
+            status = status._replace(
+                has_reset=self._reset_in == reset_count(),
+                has_reset_changes=self._reset_changes is not None,
+            )
             layouts = find_layouts([contents.objects(), contents.capture_values()])
             resumed = resume(self._snapshot, checkpoint, status, depth, layouts)
             self._load(resumed, is_fresh=is_fresh)
@@ -408,8 +429,7 @@ class TorchState(ObjectState):
         self._any_checkpoint = any(item.has_checkpoint for item in statuses)
         if checkpoint is not None:
             checkpoint.resume_at(commit.number)
-        is_changed = commit.size != runtime.size() or any(item.is_resetting for item in statuses)
-        self._needs_reset = bool(commit.group) and is_changed and resumed.data is not None
+        self._needs_reset = _needs_reset(resumed)
         positions = contents.select_positions(resumed.data or {}) if resumed.plan.is_exact else None
         self._resumed = resumed._replace(data=None, positions=positions)
         self._frozen = FrozenParameters()  # a replacement does not know which ones have changed
@@ -472,3 +492,14 @@ class TorchState(ObjectState):
         if self._is_strict:
             raise UsageError(f"{message}. Pass strict=False to load the other attributes")
         warn(message)
+
+
+def _needs_reset(resumed: Resumed) -> bool:
+    """Returns whether this rank runs the reset callbacks after it has loaded the commit."""
+    statuses = resumed.statuses
+    if not resumed.commit.group or any(item.has_reset for item in statuses):
+        return False
+    is_changed = resumed.commit.size != runtime.size()
+    if any(item.is_resetting for item in statuses):
+        return resumed.data is not None
+    return is_changed  # after a restart, on all ranks, so that their collectives match

@@ -48,12 +48,10 @@ def test_own_error_after_a_caught_failure_is_not_unwrapped(dist_errors):
 
 
 def test_elastic_job_recovers_if_a_handler_replaces_the_wrapped_error(dist_errors):
-    from hora.torch.elastic.distributed.process_groups import _rank_loss_behind
-
     own = RuntimeError("the step has failed")
     own.__context__ = fail_future(dist_errors, 1, rank=1)
-    assert _rank_loss_behind(own).ranks == (1,)
-    assert _rank_loss_behind(RuntimeError("the loss is NaN")) is None
+    assert root_cause.find_rank_loss(own).ranks == (1,)
+    assert root_cause.find_rank_loss(RuntimeError("the loss is NaN")) is None
 
 
 def test_error_that_is_raised_from_a_wrapped_one_is_secondary(dist_errors):

@@ -31,13 +31,11 @@ from hora.errors import (
     MismatchError,
     PeerFailedError,
     ResourceError,
-    ShutDownError,
-    StallError,
     UsageError,
 )
 from hora.membership import detect, launcher_protocol
 from hora.membership.offers import Listeners, first_routable, reach
-from hora.membership.root_cause import unwrap_error
+from hora.membership.root_cause import RANK_LOST, find_rank_loss
 from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap
 from hora.torch.distributed import factory
@@ -47,7 +45,6 @@ from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup, el
 from hora.torch.objects import allgather_object, broadcast_object
 
 _STORE = "hora.elastic.store"  # the prefix of the names of its collectives
-_RANK_LOST = (PeerFailedError, ShutDownError, StallError)
 # Rank 0 listens before it sends the address. PyTorch would retry a refused connection for minutes.
 _STORE_CONNECT_TIMEOUT = timedelta(seconds=5)
 
@@ -133,7 +130,7 @@ class GroupRecovery:
     def _tolerating_failure_in_setup(self) -> Iterator[None]:
         try:
             yield
-        except _RANK_LOST:
+        except RANK_LOST:
             if not self._is_in_setup:
                 raise
             self._disconnect()
@@ -160,8 +157,8 @@ class GroupRecovery:
                     f"call {stages.index + 1} creates or destroys process groups. Do that before "
                     "or after the function"
                 )
-        except RuntimeError as error:
-            cause = _rank_loss_behind(error) or error
+        except Exception as error:
+            cause = find_rank_loss(error) or error
             is_fatal = isinstance(cause, (UsageError, MismatchError))
             if isinstance(cause, (HoraError, HostsUpdatedInterrupt)) and not is_fatal:
                 self._disconnect()
@@ -306,19 +303,6 @@ def _raise_if_rank_lost() -> None:
             reason=ErrorReason.PEER_EXITED,
             ranks=[rank],
         )
-
-
-def _rank_loss_behind(error: RuntimeError) -> BaseException | None:
-    """Returns the loss of a rank that PyTorch has wrapped in ``error`` or in its context.
-
-    A script's handler or ``finally`` block may raise an error of its own after the failed step.
-    """
-    handled: BaseException | None = error
-    while handled is not None and not isinstance(handled, (HoraError, HostsUpdatedInterrupt)):
-        if isinstance(cause := unwrap_error(handled), _RANK_LOST):
-            return cause
-        handled = handled.__context__
-    return None
 
 
 def _destroy_groups_except(kept: list[dist.ProcessGroup]) -> None:

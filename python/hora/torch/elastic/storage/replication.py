@@ -58,6 +58,20 @@ def without_paths(node: Any, paths: Set[str], path: str = "") -> Any:
     return node
 
 
+def changes_since(state: Any, earlier: Any) -> Any:
+    """Returns a state with a placeholder for each part that is as in ``earlier``."""
+    if digest_of(state) == digest_of(earlier):
+        return _COMMON
+    if isinstance(state, dict) and isinstance(earlier, dict):
+        return {
+            key: changes_since(item, earlier[key]) if key in earlier else item
+            for key, item in state.items()
+        }
+    if isinstance(state, (list, tuple)) and isinstance(earlier, (list, tuple)):
+        return type(state)([*map(changes_since, state, earlier), *state[len(earlier) :]])
+    return state
+
+
 def complete(part: Any, other: Any) -> Any:
     """Returns the state of which ``part`` is the ``difference``. ``other`` is a complete state."""
     if isinstance(part, str) and part == _COMMON:

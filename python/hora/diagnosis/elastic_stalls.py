@@ -1,0 +1,58 @@
+"""The stall warnings inside ``hvd.elastic.run``, where a timeout does not abort the job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+_ABORT = "The job aborts"  # starts the engine's advice; see csrc/hora/engine/stall_log.cc
+_REGROUP = "The ranks form a new group"
+
+
+class ElasticStalls:
+    """The progress of the retry loop. The main thread writes it, and the engine's threads read it.
+
+    Attributes:
+        is_retrying: Whether a timeout makes the ranks form a new group.
+        is_admitting: Whether the ranks of a new group have yet to meet in ``hvd.elastic.run``.
+    """
+
+    def __init__(self) -> None:
+        self.is_retrying = False
+        self.is_admitting = False
+
+    @contextmanager
+    def retrying(self) -> Iterator[None]:
+        """Encloses the attempts of one call."""
+        was_retrying = self.is_retrying
+        self.is_retrying = True
+        try:
+            yield
+        finally:
+            self.is_retrying = was_retrying
+            self.is_admitting = False
+
+    def adapt_advice(self, advice: str) -> str:
+        """Returns the engine's advice about the timeout, with its effect in the retry loop."""
+        return advice.replace(_ABORT, _REGROUP) if self.is_retrying else advice
+
+    def describe_admission(self, missing: str) -> str:
+        """Returns the note for a wait for the ranks ``missing``, as in "rank 1"."""
+        return (
+            f"waiting for {missing} to reach hvd.elastic.run. A replacement or an added rank first "
+            "runs the script's setup code; to shorten this pause, move slow steps before "
+            "hvd.init()."
+        )
+
+    def describe_deadlock(self) -> str:
+        """Returns the usual cause of a deadlock at this point, or "" if there is none."""
+        if not self.is_admitting:
+            return ""
+        return (
+            "A new rank runs the collectives before hvd.elastic.run, and the other ranks run those "
+            "of the reset callbacks. Make the same calls in both places, or move them into the "
+            "training function."
+        )
+
+
+elastic_stalls = ElasticStalls()

@@ -1,0 +1,33 @@
+"""Elastic jobs recover from the errors of compiled functions, and admit ranks that warm up."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+from regression import HORARUN, needs, run
+
+FOLDER = Path(__file__).parent
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "framework", [pytest.param(name, marks=needs(name)) for name in ("jax", "tensorflow", "torch")]
+)
+def test_job_recovers_from_a_rank_that_is_lost_in_a_compiled_function(tmp_path, framework):
+    launcher = (sys.executable, "-m", "hora.launch", "-np=3", "--min-np=2", "--spares=0")
+    program = str(FOLDER / "wrapped_error_program.py")
+    printed = run((*launcher, sys.executable), program, tmp_path, framework)
+    assert printed.count(f"total {3 * 3 + 3 * 2}\n") == 2, printed
+
+
+@needs("keras")
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax", "torch")]
+)
+def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, monkeypatch, backend):
+    monkeypatch.setenv("KERAS_BACKEND", backend)
+    launcher = (*HORARUN[:-1], "--min-np=2", "--spares=0", sys.executable)
+    run(launcher, str(FOLDER / "keras_warm_up_program.py"), tmp_path)

@@ -1,0 +1,65 @@
+"""What the surviving ranks do and say while a new process runs the script's setup code."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from fork_server import horarun
+from waiting import wait_until
+
+WARM_UP = Path(__file__).with_name("warm_up_rank.py")
+SLOW_SETUP = Path(__file__).with_name("slow_setup_rank.py")
+TIMEOUT_S = 120
+
+
+@pytest.mark.cpu_bound
+@pytest.mark.parametrize("state", ["object", "late set", "torch"])
+def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, state):
+    options = ["-np=2", "--min-np=1", "--spares=0", "--no-prefix"]
+    job = horarun(options, [str(WARM_UP), str(tmp_path), state], tmp_path / "output")
+    assert job.exit_code == 0, job.output
+    assert job.output.count("step 6, rate 4, size 2") == 2, job.output
+
+
+@contextmanager
+def job_that_prints(text: str, folder: Path, point: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Yields a job of slow_setup_rank.py once ``folder / "output"`` contains ``text``."""
+    options = ["-np=2", "--min-np=2", "--spares=0", "--stall-warning=3"]
+    script = [sys.executable, str(SLOW_SETUP), str(folder), point]
+    with (folder / "output").open("w") as output:
+        job = subprocess.Popen(
+            [sys.executable, "-m", "hora.launch", *options, *script], stderr=output
+        )
+    try:
+        wait_until(lambda: text in (folder / "output").read_text(), repr(text), TIMEOUT_S)
+        yield job
+    finally:
+        job.terminate()
+        job.wait(TIMEOUT_S)
+
+
+@pytest.mark.parametrize(
+    ("point", "note"),
+    [
+        ("before init", "rank 0: waiting for a replacement, because --min-np needs 1 more"),
+        ("setup", "waiting for rank 1 to reach hvd.elastic.run. A replacement"),
+        ("training", "The ranks form a new group when an operation has waited 300 s"),
+    ],
+    ids=["before init", "setup", "training"],
+)
+def test_survivor_says_what_it_waits_for_and_announces_no_abort(tmp_path, point, note):
+    with job_that_prints(note, tmp_path, point) as job:
+        (tmp_path / "continue").touch()
+        assert job.wait(TIMEOUT_S) == 0
+    after_kill = (tmp_path / "output").read_text().partition("SIGKILL")[2]
+    assert "aborts" not in after_kill
+
+
+def test_deadlock_with_a_new_rank_names_the_reset_callbacks(tmp_path):
+    with job_that_prints("those of the reset callbacks", tmp_path, "deadlock"):
+        assert "'warm-up'" in (tmp_path / "output").read_text()
