@@ -67,6 +67,7 @@ nav:
       - Zero copy: concepts/zero-copy.md
       - Process sets: concepts/process-sets.md
       - Threading: concepts/threading.md
+      - Commits and recovery: concepts/recovery.md
       - Accounting: concepts/accounting.md
       - Patches: concepts/patches.md
       - Gloo and MPI: concepts/plugins.md
