@@ -96,8 +96,7 @@ void CheckCall(const CollectiveCall& call, int self, int size) {
 
 bool SupportedOnCpu(const OpParams& params) {
   if (params.device.type != DeviceType::kCpu) return false;
-  const bool reduces = params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter;
-  return !reduces || IsReducible(params.dtype, params.reduce_op);
+  return !TraitsOf(params.kind).reduces || IsReducible(params.dtype, params.reduce_op);
 }
 
 }  // namespace hora

@@ -46,13 +46,15 @@ Status FillRequest(const ProcessSet& set, const TensorView& first,
   params.dtype = first.dtype;
   params.device = first.device;
   params.shape = first.shape;
-  if (params.kind == OpKind::kBroadcast) {
+  const OpTraits traits = TraitsOf(params.kind);
+  if (traits.has_root) {
     Result<int> root = GroupRankOfRoot(params.root_rank, set);
     if (!root) return std::move(root.error());
     params.root_rank = *root;
-  } else if (params.kind == OpKind::kAllgather) {
+  }
+  if (traits.rows == OpTraits::Rows::kPerTensor) {
     ClearFirstDims(entry.request, /*negotiated=*/true);
-  } else if (params.kind == OpKind::kAlltoall) {
+  } else if (traits.rows == OpTraits::Rows::kSplits) {
     Result<std::vector<std::int64_t>> rows =
         splits ? *splits : EvenSplits(entry.input.shape, set.size());
     if (!rows) return std::move(rows.error());

@@ -14,9 +14,9 @@ using Members = std::span<const Batch::Member>;
 
 // Returns the length of Batch::bytes_per_rank.
 std::size_t ByteCounts(OpKind kind, int size) {
-  if (kind == OpKind::kAlltoall) return 0;
-  const bool by_rank = kind == OpKind::kAllgather || kind == OpKind::kReducescatter;
-  return by_rank ? static_cast<std::size_t>(size) : 1;
+  const OpTraits traits = TraitsOf(kind);
+  if (traits.rows == OpTraits::Rows::kSplits) return 0;  // the executor determines the sizes
+  return traits.input_per_rank || traits.output_per_rank ? static_cast<std::size_t>(size) : 1;
 }
 
 // Calls add(rank, bytes) for each rank's part of one tensor, or once with rank 0 if all are equal.
@@ -39,7 +39,7 @@ void ForEachCount(const Response& response, std::uint32_t tensor, int size, Add&
   }
   const std::uint64_t row = static_cast<std::uint64_t>(shape.elements_per_row()) * element;
   const std::size_t tensors = params.tensor_count();
-  const bool gathers = params.kind == OpKind::kAllgather;
+  const bool gathers = TraitsOf(params.kind).rows == OpTraits::Rows::kPerTensor;
   Check(!gathers || response.first_dims.size() == static_cast<std::size_t>(size) * tensors,
         "an allgather response must have the rows of every rank");
   for (int rank = 0; rank < size; ++rank) {
@@ -54,10 +54,6 @@ void Append(Batch& batch, Members unit, std::span<const SharedResponse> agreed, 
       batch.bytes_per_rank[static_cast<std::size_t>(rank)] += bytes;
     });
   }
-}
-
-bool NeverFuses(OpKind kind) {
-  return kind == OpKind::kBarrier || kind == OpKind::kJoin || kind == OpKind::kAlltoall;
 }
 
 // Plans the responses of one agreement.
@@ -111,7 +107,7 @@ class Planner {
   bool Fusable(const Batch& batch, const Batch::Member& first) const {
     const OpParams& a = batch.params;
     const OpParams& b = ResponseOf(first).params;
-    return a.kind == b.kind && !NeverFuses(a.kind) &&
+    return a.kind == b.kind && TraitsOf(a.kind).fuses &&
            (a.dtype == b.dtype_of(first.tensor) || a.kind == OpKind::kBroadcast) &&
            a.reduce_op == b.reduce_op && a.root_rank == b.root_rank && a.prescale == b.prescale &&
            a.postscale == b.postscale && a.compression == b.compression && a.device == b.device &&
@@ -135,7 +131,7 @@ class Planner {
     }
     Append(StartBatch(unit.front()), unit, agreed_, size_);
     // A unit that fills a batch by itself does not close the open batch.
-    if (bytes >= threshold_bytes_ || NeverFuses(plan_.back().params.kind)) return;
+    if (bytes >= threshold_bytes_ || !TraitsOf(plan_.back().params.kind).fuses) return;
     const OpenBatch opened{plan_.size() - 1, bytes};
     if (matching != nullptr) {
       *matching = opened;
@@ -177,7 +173,7 @@ RowRange RowsOfRank(std::int64_t rows, int rank, int size) {
 
 std::int64_t RowCountOf(const Response& response, std::uint32_t tensor, int rank, int size) {
   const OpParams& params = response.params;
-  if (params.kind == OpKind::kReducescatter) {
+  if (!TraitsOf(params.kind).has_uneven_rows()) {
     return RowsOfRank(params.shape_of(tensor).dim(0), rank, size).count;
   }
   return response.first_dims[static_cast<std::size_t>(rank) * params.tensor_count() + tensor];

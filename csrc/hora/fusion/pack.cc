@@ -69,7 +69,8 @@ std::vector<ByteStream> StreamPerRank(const Batch& batch, std::span<const Shared
 }
 
 void CheckBuffers(const Batch& batch, std::span<const MemberBuffers> buffers) {
-  Check(batch.params.kind != OpKind::kAlltoall, "an alltoall must use SplitByRows");
+  Check(TraitsOf(batch.params.kind).rows != OpTraits::Rows::kSplits,
+        "an alltoall must use SplitByRows");
   Check(batch.members.size() == buffers.size(), "a batch must have one pair of buffers per member");
 }
 
@@ -78,14 +79,15 @@ void CheckBuffers(const Batch& batch, std::span<const MemberBuffers> buffers) {
 std::vector<ByteStream> InputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                      std::span<const MemberBuffers> buffers, int size) {
   CheckBuffers(batch, buffers);
-  if (batch.params.kind != OpKind::kReducescatter) return OneStream(buffers, &MemberBuffers::input);
+  if (!TraitsOf(batch.params.kind).input_per_rank) return OneStream(buffers, &MemberBuffers::input);
   return StreamPerRank(batch, agreed, buffers, &MemberBuffers::input, size);
 }
 
 std::vector<ByteStream> OutputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                       std::span<const MemberBuffers> buffers, int size) {
   CheckBuffers(batch, buffers);
-  if (batch.params.kind != OpKind::kAllgather) return OneStream(buffers, &MemberBuffers::output);
+  if (!TraitsOf(batch.params.kind).output_per_rank)
+    return OneStream(buffers, &MemberBuffers::output);
   return StreamPerRank(batch, agreed, buffers, &MemberBuffers::output, size);
 }
 

@@ -41,13 +41,14 @@ std::vector<RankRange> ContributorsOf(const TreePosition& position) {
 void Normalize(OpParams& params) {
   params.device.index = 0;
   if (params.kind == OpKind::kJoin) params = {.kind = OpKind::kJoin};
-  if (params.kind != OpKind::kAllreduce && params.kind != OpKind::kReducescatter) {
+  const OpTraits traits = TraitsOf(params.kind);
+  if (!traits.reduces) {
     params.reduce_op = ReduceOp::kSum;
     params.prescale = params.postscale = 1.0;
   }
-  if (params.kind != OpKind::kBroadcast) params.root_rank = -1;
-  if (params.kind == OpKind::kBarrier) params.priority = 0;
-  if (params.kind != OpKind::kAllgather && params.kind != OpKind::kAlltoall) return;
+  if (!traits.has_root) params.root_rank = -1;
+  if (!traits.has_tensors) params.priority = 0;
+  if (!traits.has_uneven_rows()) return;
   const auto clear_rows = [](Shape& shape) {
     if (shape.rank() >= 1 && shape.dim(0) != 0) shape = shape.WithFirstDim(0);
   };
@@ -73,13 +74,10 @@ bool HasValidSplits(const RequestVariant& variant) {
 }
 
 // Returns whether first_dims has one entry per rank and tensor, in ascending rank order.
-bool HasRowsOf(const RequestVariant& variant) {
-  if (variant.params.kind == OpKind::kAlltoall) return HasValidSplits(variant);
-  const bool gathers = variant.params.kind == OpKind::kAllgather;
-  const std::size_t tensors = gathers ? variant.params.tensor_count() : 0;
+bool HasRowsPerTensor(const RequestVariant& variant) {
+  const std::size_t tensors = variant.params.tensor_count();
   const auto& rows = variant.first_dims;
   if (rows.size() != static_cast<std::size_t>(variant.ranks.count()) * tensors) return false;
-  if (!gathers) return true;
   std::size_t next = 0;
   for (const int rank : variant.ranks.ranks()) {
     for (std::size_t tensor = 0; tensor < tensors; ++tensor) {
@@ -87,6 +85,18 @@ bool HasRowsOf(const RequestVariant& variant) {
     }
   }
   return true;
+}
+
+bool HasValidFirstDims(const RequestVariant& variant) {
+  switch (TraitsOf(variant.params.kind).rows) {
+    case OpTraits::Rows::kEqual:
+      return variant.first_dims.empty();
+    case OpTraits::Rows::kPerTensor:
+      return HasRowsPerTensor(variant);
+    case OpTraits::Rows::kSplits:
+      return HasValidSplits(variant);
+  }
+  return false;
 }
 
 template <class... Args>
@@ -303,7 +313,7 @@ Status Negotiator::CollectSubtree(int contributor, SubtreeRequest request,
   for (const RequestVariant& variant : request.variants) {
     ranks.Add(variant.ranks);
     count += variant.ranks.count();
-    if (!HasRowsOf(variant) || (variant.params.kind == OpKind::kJoin) != joins) {
+    if (!HasValidFirstDims(variant) || (variant.params.kind == OpKind::kJoin) != joins) {
       return Violation("invalid first dimensions or kind of {}", Quoted(request.name));
     }
   }
@@ -387,8 +397,7 @@ Status Negotiator::Apply(Agreement agreement) {
 Status Negotiator::Apply(Response response) {
   const OpKind kind = response.params.kind;
   const bool has_rows =
-      response.error.ok() &&
-      (kind == OpKind::kAllgather || (kind == OpKind::kAlltoall && !response.first_dims.empty()));
+      response.error.ok() && NegotiatesRows(kind, /*has_splits=*/!response.first_dims.empty());
   const auto size = static_cast<std::size_t>(position_.size);
   if (response.first_dims.size() != (has_rows ? size * response.params.tensor_count() : 0)) {
     return Violation("invalid first dimensions of {}", Quoted(response.name));

@@ -35,11 +35,9 @@ struct ComparedField {
   ErrorReason reason = ErrorReason::kUnspecified;
 };
 
-bool Reduces(OpKind kind) { return kind == OpKind::kAllreduce || kind == OpKind::kReducescatter; }
-bool IsBroadcast(OpKind kind) { return kind == OpKind::kBroadcast; }
-bool FirstDimensionMayDiffer(OpKind kind) {
-  return kind == OpKind::kAllgather || kind == OpKind::kAlltoall;
-}
+bool Reduces(OpKind kind) { return TraitsOf(kind).reduces; }
+bool HasRoot(OpKind kind) { return TraitsOf(kind).has_root; }
+bool FirstDimensionMayDiffer(OpKind kind) { return TraitsOf(kind).has_uneven_rows(); }
 bool FirstDimensionMatters(OpKind kind) { return !FirstDimensionMayDiffer(kind); }
 
 std::string TrailingShape(const ComparedTensor& compared) {
@@ -77,7 +75,7 @@ constexpr std::array<ComparedField, 3> kTensorFields = {{
 constexpr std::array<ComparedField, 7> kOperationFields = {{
     {"reduce op", [](const ComparedTensor& s) { return std::string(ToString(s.params.reduce_op)); },
      Reduces},
-    {"root rank", RootText, IsBroadcast},
+    {"root rank", RootText, HasRoot},
     {"prescale", [](const ComparedTensor& s) { return fmt::format("{}", s.params.prescale); },
      Reduces},
     {"postscale", [](const ComparedTensor& s) { return fmt::format("{}", s.params.postscale); },
@@ -182,14 +180,12 @@ class Comparison {
 std::string UnsupportedReason(const OpParams& params, std::size_t tensor) {
   const DType dtype = params.dtype_of(tensor);
   const int dimensions = params.shape_of(tensor).rank();
+  if (Reduces(params.kind) && !IsReducible(dtype, params.reduce_op)) {
+    return fmt::format("dtype {} cannot be reduced by {}; convert the tensor first",
+                       ToString(dtype), ToString(params.reduce_op));
+  }
   switch (params.kind) {
-    case OpKind::kAllreduce:
     case OpKind::kReducescatter:
-      if (!IsReducible(dtype, params.reduce_op)) {
-        return fmt::format("dtype {} cannot be reduced by {}; convert the tensor first",
-                           ToString(dtype), ToString(params.reduce_op));
-      }
-      if (params.kind == OpKind::kAllreduce) return "";
       if (params.reduce_op == ReduceOp::kAdasum) return "Adasum is supported by allreduce only";
       if (dimensions > 0) return "";
       return "a tensor without dimensions has no rows to scatter; use allreduce";
@@ -200,6 +196,7 @@ std::string UnsupportedReason(const OpParams& params, std::size_t tensor) {
     case OpKind::kAlltoall:
       if (dimensions > 0) return "";
       return "a tensor without dimensions has no rows to send; reshape it to [1]";
+    case OpKind::kAllreduce:
     case OpKind::kBroadcast:
     case OpKind::kBarrier:
     case OpKind::kJoin:
@@ -222,8 +219,7 @@ Status CheckAgreed(const std::string& name, const OpParams& params, int size) {
       return Error(StatusCode::kInvalidArgument, "{}: {}", TensorText(name, params, tensor), fault);
     }
   }
-  const bool rooted = params.kind == OpKind::kBroadcast;
-  if (rooted && (params.root_rank < 0 || params.root_rank >= size)) {
+  if (HasRoot(params.kind) && (params.root_rank < 0 || params.root_rank >= size)) {
     return Error(StatusCode::kInvalidArgument, "{}: root rank {} is not between 0 and {}",
                  OpText(params.kind, name, params.call), params.root_rank, size - 1);
   }
@@ -254,8 +250,9 @@ std::string InvalidShapeReason(const Shape& shape) {
 // Validates the number and the shapes of the request's tensors.
 Status CheckTensors(const Request& request) {
   const OpParams& params = request.params;
-  const bool groups = Reduces(params.kind) || params.kind == OpKind::kAllgather;
-  if (!params.rest.empty() && !groups) return BadRequest(request, "it takes one tensor");
+  if (!params.rest.empty() && !TraitsOf(params.kind).allows_groups) {
+    return BadRequest(request, "it takes one tensor");
+  }
   if (params.tensor_count() > kMaxGroupTensors) {
     return BadRequest(request, "{} tensors, at most {}", params.tensor_count(), kMaxGroupTensors);
   }
@@ -265,8 +262,7 @@ Status CheckTensors(const Request& request) {
                    fault);
     }
   }
-  const bool has_split = params.kind == OpKind::kAlltoall && !request.first_dims.empty();
-  const bool has_rows = params.kind == OpKind::kAllgather || has_split;
+  const bool has_rows = NegotiatesRows(params.kind, /*has_splits=*/!request.first_dims.empty());
   const std::size_t rows = has_rows ? params.tensor_count() : 0;
   if (request.first_dims.size() != rows) {
     return BadRequest(request, "{} first dimensions, not {}", request.first_dims.size(), rows);
@@ -297,6 +293,18 @@ Status FillFirstDims(const RequestVariant& agreed, int size, Response& response)
 }
 
 }  // namespace
+
+bool NegotiatesRows(OpKind kind, bool has_splits) {
+  switch (TraitsOf(kind).rows) {
+    case OpTraits::Rows::kEqual:
+      return false;
+    case OpTraits::Rows::kPerTensor:
+      return true;
+    case OpTraits::Rows::kSplits:
+      return has_splits;
+  }
+  return false;
+}
 
 Status CheckRequest(const Request& request) {
   const OpParams& params = request.params;
@@ -331,9 +339,8 @@ Response Decide(SubtreeRequest request, int size, const RankMap& global_ranks) {
   if (response.error.ok()) {
     response.error = CheckAbsentRanks(request.name, agreed.params, response.absent, global_ranks);
   }
-  const bool has_all_splits =
-      agreed.params.kind == OpKind::kAlltoall && std::cmp_equal(agreed.first_dims.size(), size);
-  if (response.error.ok() && (agreed.params.kind == OpKind::kAllgather || has_all_splits)) {
+  const bool has_all_splits = std::cmp_equal(agreed.first_dims.size(), size);
+  if (response.error.ok() && NegotiatesRows(agreed.params.kind, has_all_splits)) {
     response.error = FillFirstDims(agreed, size, response);
   }
   return response;

@@ -7,6 +7,10 @@
 
 namespace hora {
 
+// Returns whether a request or response of this kind carries first_dims. `has_splits` tells whether
+// the ranks have reported their splits, which matters only for OpTraits::Rows::kSplits.
+bool NegotiatesRows(OpKind kind, bool has_splits);
+
 // Returns kInvalidArgument for a request that is invalid regardless of the other ranks. The
 // submitting rank calls it, so that no user input can break the control plane.
 Status CheckRequest(const Request& request);

@@ -107,7 +107,7 @@ TEST(OpKind, HasNames) {
   EXPECT_EQ(ToString(OpKind::kReducescatter), "reducescatter");
   EXPECT_EQ(ToString(OpKind::kJoin), "join");
   EXPECT_EQ(static_cast<int>(OpKind::kBarrier), 3);
-  EXPECT_EQ(static_cast<int>(OpKind::kJoin), kOpKindCount - 1);
+  EXPECT_EQ(static_cast<int>(OpKind::kJoin), 6);
 }
 
 TEST(ReduceOp, HasHorovodsNumbersAndNames) {

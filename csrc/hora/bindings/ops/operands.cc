@@ -40,8 +40,10 @@ bool SupportsInput(const OpParams& params, const TensorView& input) {
   return false;
 }
 
+// Returns whether the shape of the output is known at submission.
 bool HasOutput(OpKind kind) {
-  return kind == OpKind::kAllreduce || kind == OpKind::kBroadcast || kind == OpKind::kReducescatter;
+  const OpTraits traits = TraitsOf(kind);
+  return traits.has_tensors && !traits.has_uneven_rows();
 }
 
 py::object NewOutput(py::handle input, const Shape& shape, OpKind kind, const ProcessSet& set) {

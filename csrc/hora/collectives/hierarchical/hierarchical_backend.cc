@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "hora/base/check.h"
+#include "hora/base/format.h"
 #include "hora/base/service_thread.h"
 #include "hora/base/wait.h"
 #include "hora/collectives/check_call.h"
@@ -119,9 +120,12 @@ bool HierarchicalBackend::UsesColumns(const CollectiveCall& call) const {
       DistributeScaling(call, inside, across);
       return inside_->Supports(inside.params);
     }
-    default:
-      return false;
+    case OpKind::kAlltoall:
+    case OpKind::kBarrier:
+    case OpKind::kJoin:
+      break;
   }
+  return false;
 }
 
 Status HierarchicalBackend::Execute(CollectiveCall& call) {
@@ -136,10 +140,21 @@ bool HierarchicalBackend::TryStart(const CollectiveCall& call) {
 
 Status HierarchicalBackend::RunInColumns(CollectiveCall& call) {
   CheckCall(call, rank_, layout_.size());
-  const OpKind kind = call.params.kind;
-  if (kind == OpKind::kAllreduce) return Allreduce(call);
-  if (kind == OpKind::kReducescatter) return Reducescatter(call);
-  return kind == OpKind::kAllgather ? Allgather(call) : Broadcast(call);
+  switch (call.params.kind) {
+    case OpKind::kAllreduce:
+      return Allreduce(call);
+    case OpKind::kReducescatter:
+      return Reducescatter(call);
+    case OpKind::kAllgather:
+      return Allgather(call);
+    case OpKind::kBroadcast:
+      return Broadcast(call);
+    case OpKind::kAlltoall:
+    case OpKind::kBarrier:
+    case OpKind::kJoin:
+      break;  // see UsesColumns
+  }
+  return Error(StatusCode::kInternal, "{} cannot run in columns", ToString(call.params.kind));
 }
 
 }  // namespace hora

@@ -63,8 +63,7 @@ Status NcclBackend::Enqueue(CollectiveCall& call) {
 
 bool NcclBackend::Supports(const OpParams& params) const {
   if (params.device.type != DeviceType::kCuda) return false;
-  const bool reduces = params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter;
-  return !reduces || ReductionOf(params).has_value();
+  return !TraitsOf(params.kind).reduces || ReductionOf(params).has_value();
 }
 
 Status NcclBackend::Execute(CollectiveCall& call) {

@@ -178,9 +178,9 @@ Status NcclOps::FillNeutral(std::byte* to, std::uint64_t bytes) {
 
 Status NcclOps::RunSingleRank() {
   const OpParams& params = call_.params;
-  if (params.kind == OpKind::kBarrier || params.kind == OpKind::kJoin) return Status::Ok();
+  if (!TraitsOf(params.kind).has_tensors) return Status::Ok();
   ElementCopy element = ByteCopy();
-  if (params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter) {
+  if (TraitsOf(params.kind).reduces) {
     element.dtype = ComponentOf(params.dtype);
     if (params.dtype != DType::kBool) {
       element.scale = params.prescale * params.postscale;

@@ -108,8 +108,7 @@ CallPlanner::Plans& CallPlanner::TreePlans(RankTree::Shape shape) {
 
 CallPlanner::Plans& CallPlanner::PlansFor(const CollectiveCall& call, const CallPart& part) {
   Plans& plans = TreePlans(part.shape);
-  const OpKind kind = call.params.kind;
-  const bool reduces = kind == OpKind::kAllreduce || kind == OpKind::kReducescatter;
+  const bool reduces = TraitsOf(call.params.kind).reduces;
   if (plans.tree().binary_levels() == 1 || !reduces || !NeedsExactReduction(call)) return plans;
   if (!flat_plans_) {
     flat_plans_.emplace(RankTree(HostLayout({layout_.size()}), {1}, part.shape), rank_);
@@ -139,24 +138,38 @@ void CallPlanner::Split(NetworkCall& network_call, std::vector<CallPart>& parts)
   const bool is_rooted = network_call.rooted != NetworkCall::Rooted::kNone;
   const int root = is_rooted ? network_call.root : call.params.root_rank;
   Check(!is_rooted || (root >= 0 && root < layout_.size()), "the root rank is in range");
-  const OpKind kind = call.params.kind;
-  if (kind == OpKind::kJoin) return;
-  if (kind == OpKind::kBarrier) return parts.push_back({.kind = Kind::kBarrier});
-  if (kind == OpKind::kAlltoall) return parts.push_back({.kind = Kind::kAlltoall, .root = root});
-  // CheckCall requires the output that a reduce may omit.
-  if (!is_rooted || rank_ == root) CheckCall(call, rank_, layout_.size());
-  if (kind == OpKind::kAllgather || kind == OpKind::kReducescatter) return SplitBlocks(call, parts);
-
-  Check(call.bytes_per_rank.size() == 1, "the call has one size");
-  const std::uint64_t bytes = call.bytes_per_rank[0];
-  const bool broadcasts = kind == OpKind::kBroadcast;
-  const Kind reduction = is_rooted ? Kind::kReduce : Kind::kAllreduce;
-  CallPart& part =
-      parts.emplace_back(MakePart(broadcasts ? Kind::kBroadcast : reduction, call, bytes));
-  part.root = root;
-  const bool has_input = broadcasts ? rank_ == root : !call.absent.Contains(rank_);
-  part.input = StreamOrSize(call.inputs, has_input, bytes);
-  part.output = StreamOrSize(call.outputs, !is_rooted || rank_ == root, bytes);
+  const bool has_output = !is_rooted || rank_ == root;
+  const auto check_call = [&] {
+    // CheckCall requires the output that a reduce may omit.
+    if (has_output) CheckCall(call, rank_, layout_.size());
+  };
+  const auto add_whole_call = [&](Kind kind, bool has_input) {
+    Check(call.bytes_per_rank.size() == 1, "the call has one size");
+    const std::uint64_t bytes = call.bytes_per_rank[0];
+    CallPart& part = parts.emplace_back(MakePart(kind, call, bytes));
+    part.root = root;
+    part.input = StreamOrSize(call.inputs, has_input, bytes);
+    part.output = StreamOrSize(call.outputs, has_output, bytes);
+  };
+  switch (call.params.kind) {
+    case OpKind::kAllreduce:
+      check_call();
+      return add_whole_call(is_rooted ? Kind::kReduce : Kind::kAllreduce,
+                            /*has_input=*/!call.absent.Contains(rank_));
+    case OpKind::kBroadcast:
+      check_call();
+      return add_whole_call(Kind::kBroadcast, /*has_input=*/rank_ == root);
+    case OpKind::kAllgather:
+    case OpKind::kReducescatter:
+      check_call();
+      return SplitBlocks(call, parts);
+    case OpKind::kAlltoall:
+      return parts.push_back({.kind = Kind::kAlltoall, .root = root});
+    case OpKind::kBarrier:
+      return parts.push_back({.kind = Kind::kBarrier});
+    case OpKind::kJoin:
+      return;
+  }
 }
 
 // A host exchanges its blocks with each of its siblings. If that is more than twice the size of all

@@ -15,7 +15,7 @@ Status NetworkBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
   Check(chains_.empty(), "the pipeline is empty during a blocking call");
   const OpKind kind = call.params.kind;
-  if (kind == OpKind::kBarrier || kind == OpKind::kJoin) return Status::Ok();  // already negotiated
+  if (!TraitsOf(kind).has_tensors) return Status::Ok();  // already negotiated
   if (kind != OpKind::kAlltoall) CheckCall(call, options_.rank, layout_.size());
   if (call.size == 1) {
     RunSingleRank(call);

@@ -99,18 +99,33 @@ class StagedBackend::State {
 
  private:
   Status Run(CollectiveCall& call) {
-    const OpKind kind = call.params.kind;
-    if (kind == OpKind::kBarrier || kind == OpKind::kJoin) {
+    if (!TraitsOf(call.params.kind).has_tensors) {
       CollectiveCall host = MakeHostCall(call);
       return inner_.Execute(host);
     }
     if (!call.params.is_adasum()) CheckCall(call, options_.rank, call.size);
     if (Status status = transfers_.BeginOperation(call); !status.ok()) return status;
-    const bool pipelined =
-        kind == OpKind::kBroadcast || (kind == OpKind::kAllreduce && !call.params.is_adasum());
+    const bool pipelined = IsPipelined(call.params);
     if (Status status = pipelined ? RunPipelined(call) : RunWhole(call); !status.ok())
       return status;
     return transfers_.EndOperation(call.stream);
+  }
+
+  // Returns whether each chunk of the output depends only on the same chunk of the inputs.
+  static bool IsPipelined(const OpParams& params) {
+    switch (params.kind) {
+      case OpKind::kAllreduce:
+        return !params.is_adasum();
+      case OpKind::kBroadcast:
+        return true;
+      case OpKind::kAllgather:
+      case OpKind::kAlltoall:
+      case OpKind::kReducescatter:
+      case OpKind::kBarrier:
+      case OpKind::kJoin:
+        break;
+    }
+    return false;
   }
 
   bool Contributes(const CollectiveCall& call) const {

@@ -19,7 +19,7 @@ std::uint64_t BytesOf(const Response& response, int size) {
   for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
     const Shape& shape = params.shape_of(tensor);
     auto elements = static_cast<std::uint64_t>(shape.num_elements());
-    if (params.kind == OpKind::kAllgather) {
+    if (TraitsOf(params.kind).rows == OpTraits::Rows::kPerTensor) {
       std::uint64_t rows = 0;
       for (std::size_t i = tensor; i < response.first_dims.size(); i += params.tensor_count()) {
         rows += static_cast<std::uint64_t>(response.first_dims[i]);
@@ -35,10 +35,11 @@ std::uint64_t BytesOf(const Response& response, int size) {
 }  // namespace
 
 bool WillBeBulk(const OpParams& params, std::uint64_t bytes, const Tuning& tuning) {
-  if (params.kind == OpKind::kBarrier || params.kind == OpKind::kJoin) return false;
+  if (!TraitsOf(params.kind).has_tensors) return false;
   if (IsOnDevice(params)) return true;
   if (params.priority != 0) return params.priority < 0;
-  return params.kind == OpKind::kAlltoall || bytes > tuning.urgent_bytes;
+  // The ranks have not agreed on the size of an operation with splits.
+  return TraitsOf(params.kind).rows == OpTraits::Rows::kSplits || bytes > tuning.urgent_bytes;
 }
 
 bool IsBulk(const Response& response, int size, const Tuning& tuning) {

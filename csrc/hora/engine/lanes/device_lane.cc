@@ -407,7 +407,7 @@ CollectiveBackend& DeviceLane::BackendFor(const OpParams& params) {
 // NCCL's algorithms combine the ranks in an order that depends on the size of the call and on the
 // element's offset. The order of two operands does not matter.
 bool DeviceLane::RoundsByPosition(const OpParams& params) {
-  const bool reduces = params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter;
+  const bool reduces = TraitsOf(params.kind).reduces;
   const bool selects = params.reduce_op == ReduceOp::kMin || params.reduce_op == ReduceOp::kMax;
   return reduces && !selects && IsFloatingPoint(ComponentOf(params.dtype)) &&
          options_.layout.size() > 2 && !params.is_adasum() &&

@@ -30,8 +30,7 @@ namespace hora {
 
 // Returns true if the operation reads or writes GPU memory.
 inline bool IsOnDevice(const OpParams& params) {
-  return params.device.type != DeviceType::kCpu && params.kind != OpKind::kBarrier &&
-         params.kind != OpKind::kJoin;
+  return params.device.type != DeviceType::kCpu && TraitsOf(params.kind).has_tensors;
 }
 
 // Keeps `what` alive until the process exits, because a hung GPU may still use it.

@@ -41,9 +41,19 @@ std::uint64_t HashOfParams(const OpParams& params) {
 
 // Returns whether no rank can finish the call, or write an output, before all ranks have joined it.
 bool NeedsAllRanks(const TensorEntry& entry) {
-  const OpKind kind = entry.request.params.kind;
-  return kind == OpKind::kBarrier ||
-         (kind == OpKind::kAllreduce && entry.call.root < 0 && entry.input.nbytes() > 0);
+  switch (entry.request.params.kind) {
+    case OpKind::kBarrier:
+      return true;
+    case OpKind::kAllreduce:
+      return entry.call.root < 0 && entry.input.nbytes() > 0;
+    case OpKind::kAllgather:
+    case OpKind::kAlltoall:
+    case OpKind::kBroadcast:
+    case OpKind::kReducescatter:
+    case OpKind::kJoin:
+      break;
+  }
+  return false;
 }
 
 ByteStream StreamOver(const TensorEntry& entry, bool outputs) {
@@ -77,7 +87,8 @@ NetworkCall NetworkCallOf(const TensorEntry& entry, int size) {
                               .divisor = size},
                      .root = entry.call.root};
   CollectiveCall& call = result.call;
-  if (params.kind == OpKind::kBarrier) return result;
+  const OpTraits traits = TraitsOf(params.kind);
+  if (!traits.has_tensors) return result;
   if (!entry.input_parts.empty()) {
     call.inputs = StreamPerBuffer(entry.input_parts);
   } else if (params.kind == OpKind::kReducescatter) {
@@ -91,13 +102,11 @@ NetworkCall NetworkCallOf(const TensorEntry& entry, int size) {
   } else {
     call.outputs = StreamPerBuffer(entry.output_parts);
   }
-  if (params.kind != OpKind::kAlltoall) {
-    call.bytes_per_rank =
-        SizesOf(params.kind == OpKind::kReducescatter ? call.inputs : call.outputs);
+  if (traits.rows != OpTraits::Rows::kSplits) {
+    call.bytes_per_rank = SizesOf(traits.input_per_rank ? call.inputs : call.outputs);
   }
   if (entry.call.root < 0) return result;
-  const bool reduces = params.kind == OpKind::kAllreduce;
-  result.rooted = reduces ? kReduce : entry.call.flows_to_root ? kGather : kScatter;
+  result.rooted = traits.reduces ? kReduce : entry.call.flows_to_root ? kGather : kScatter;
   return result;
 }
 
@@ -400,7 +409,7 @@ void DirectCalls::FinishLastCalls(Negotiator& negotiator) {
 bool DirectCalls::ReceiveAfterFailure(const TensorEntry& entry) {
   const TimePoint deadline = Now() + kLastMessagesPeriod;
   const OpParams& params = entry.request.params;
-  const int root = params.kind == OpKind::kBroadcast ? params.root_rank : entry.call.root;
+  const int root = TraitsOf(params.kind).has_root ? params.root_rank : entry.call.root;
   if (root < 0 || entry.call.flows_to_root != (root == options_.rank)) return false;
   OpenRunner();
   NetworkCall call = NetworkCallOf(entry, network_.size());

@@ -140,9 +140,19 @@ Status Executor::ExecuteBatch(const Batch& batch) {
     if (needs.fixed_rounding && device_->RoundsByPosition(batch.params))
       return RunEachResponse(batch);
   }
-  // Negotiation has already synchronized all ranks for a barrier or a join.
-  if (const OpKind kind = batch.params.kind; kind != OpKind::kBarrier && kind != OpKind::kJoin) {
-    status = kind == OpKind::kAlltoall ? Alltoall(batch, first) : RunFused(batch);
+  switch (batch.params.kind) {
+    case OpKind::kAllreduce:
+    case OpKind::kAllgather:
+    case OpKind::kBroadcast:
+    case OpKind::kReducescatter:
+      status = RunFused(batch);
+      break;
+    case OpKind::kAlltoall:
+      status = Alltoall(batch, first);
+      break;
+    case OpKind::kBarrier:
+    case OpKind::kJoin:
+      break;  // negotiation has already synchronized all ranks
   }
   if (status.ok()) BatchDone(batch);
   return status;
@@ -237,7 +247,7 @@ Status Executor::FindBuffers(const Batch& batch) {
       const TensorPair& pair = entry.rest[member.tensor - 1];
       buffers_.push_back({pair.input, pair.output});
     }
-    if (batch.params.kind != OpKind::kAllgather) continue;
+    if (TraitsOf(batch.params.kind).rows != OpTraits::Rows::kPerTensor) continue;
     const Response& response = *agreed_[member.response];
     if (FitsOutputParts(in_flight_[member.response], response.first_dims)) {
       buffers_.back().parts = entry.output_parts;

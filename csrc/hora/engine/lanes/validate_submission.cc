@@ -40,17 +40,14 @@ Status CheckName(const Request& request) {
                request.name.size());
 }
 
-bool MayBeGrouped(OpKind kind) {
-  return kind == OpKind::kAllreduce || kind == OpKind::kAllgather || kind == OpKind::kReducescatter;
-}
-
 Status CheckParts(const TensorEntry& entry) {
   const Request& request = entry.request;
   if (entry.rest.size() != request.params.rest.size()) {
     return Error(StatusCode::kInternal, "{}: the entry has {} tensors, but parameters for {}",
                  OpText(request), 1 + entry.rest.size(), request.params.tensor_count());
   }
-  if (request.params.rest.empty() || MayBeGrouped(request.params.kind)) return Status::Ok();
+  if (request.params.rest.empty() || TraitsOf(request.params.kind).allows_groups)
+    return Status::Ok();
   return BadRequest(request,
                     "got {} tensors, but this operation takes one tensor; only "
                     "allreduce, allgather and reducescatter can be grouped",
