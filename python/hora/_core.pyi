@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol, TypeVar
 
 from hora.errors import HoraError
 
@@ -400,6 +400,19 @@ class ParameterClient:
 def num_moments(rule: UpdateRule) -> int:
     """Returns the number of state values that the rule keeps per parameter element."""
 
+class Codec:
+    """The enum of tensor/compression.h. Each member has the name of its class in hora.codecs."""
+
+    Uncompressed: ClassVar[Codec]
+    BF16: ClassVar[Codec]
+    FP16: ClassVar[Codec]
+    Int8: ClassVar[Codec]
+    Int4: ClassVar[Codec]
+    OneBit: ClassVar[Codec]
+    TopK: ClassVar[Codec]
+    @property
+    def value(self) -> int: ...
+
 def encoded_bytes(codec: CodecParams, count: int) -> int:
     """Returns the encoded size of ``count`` elements."""
 
@@ -408,6 +421,15 @@ def encode(codec: CodecParams, values: Any, to: Any) -> None:
 
 def decode(codec: CodecParams, message: Any, values: Any) -> None:
     """Decodes ``message`` into ``values``. Raises ValueError for an invalid message."""
+
+def cpu_quota(root: str = "/") -> float | None:
+    """Returns the lowest CPU quota of this process's cgroups, in cores. Tests set ``root``."""
+
+def memory_limit(root: str = "/") -> int | None:
+    """Returns the lowest memory limit of this process's cgroups, in bytes."""
+
+def available_memory(root: str = "/") -> int:
+    """Returns the bytes that the host and all cgroups can still provide, with their page cache."""
 
 def copy_nontemporal(to: Any, source: Any) -> bool:
     """Copies without caching. Returns False unless both are same-size dense CPU tensors."""

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, NoReturn
 
+from hora import _core
 from hora.errors import UsageError, reraising
 
 __all__ = ["BF16", "FP16", "Codec", "CodecsByName", "Int4", "Int8", "OneBit", "TopK"]
@@ -33,7 +34,7 @@ class Codec:
     min_numel: int = 1024
     inside_hosts: bool = False
 
-    _id: ClassVar[int] = 0
+    _id: ClassVar[int] = _core.Codec.Uncompressed.value
 
     def __post_init__(self) -> None:
         for name in ("feedback", "inside_hosts"):
@@ -85,28 +86,28 @@ class _Rounding(Codec):
 class BF16(_Rounding):
     """Rounds to bfloat16: half the bytes, the range of float32, and 8 bits of precision."""
 
-    _id: ClassVar[int] = 1
+    _id: ClassVar[int] = _core.Codec.BF16.value
 
 
 @_same_fields
 class FP16(_Rounding):
     """Rounds to float16: half the bytes and 11 bits of precision. Partial sums do not overflow."""
 
-    _id: ClassVar[int] = 2
+    _id: ClassVar[int] = _core.Codec.FP16.value
 
 
 @_same_fields
 class Int8(Codec):
     """Quantizes to 8-bit integers with one scale per 256 values: a quarter of the bytes."""
 
-    _id: ClassVar[int] = 3
+    _id: ClassVar[int] = _core.Codec.Int8.value
 
 
 @_same_fields
 class Int4(Codec):
     """Quantizes to 4-bit integers with one scale per 64 values: about an eighth of the bytes."""
 
-    _id: ClassVar[int] = 4
+    _id: ClassVar[int] = _core.Codec.Int4.value
 
 
 @_same_fields
@@ -117,7 +118,7 @@ class OneBit(Codec):
     With Adam, set ``warmup`` to about a tenth of the training steps.
     """
 
-    _id: ClassVar[int] = 5
+    _id: ClassVar[int] = _core.Codec.OneBit.value
 
 
 @dataclass(frozen=True)
@@ -130,7 +131,7 @@ class TopK(Codec):
 
     share: float = 0.01
 
-    _id: ClassVar[int] = 6
+    _id: ClassVar[int] = _core.Codec.TopK.value
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -1,14 +1,16 @@
-// Bindings that encode and decode a tensor with a compression codec.
+// Bindings for the Codec enum, and for encoding and decoding a tensor with a codec.
 #include <pybind11/pybind11.h>
 
 #include <cstddef>
 #include <span>
+#include <string>
 
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/options_object.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/kernels/codec/encoded_tensor.h"
+#include "hora/tensor/compression.h"
 
 namespace hora::bindings {
 namespace {
@@ -41,6 +43,11 @@ void Decode(const py::object& codec, const py::object& from, const py::object& v
 }  // namespace
 
 void BindCodecs(py::module_& module) {
+  py::enum_<Codec> codecs(module, "Codec");
+  for (int number = 0; number < kCodecCount; ++number) {
+    const auto codec = static_cast<Codec>(number);
+    codecs.value(std::string(TraitsOf(codec).name).c_str(), codec);
+  }
   module.def("encoded_bytes", &EncodedSize, py::arg("codec"), py::arg("count"));
   module.def("encode", &Encode, py::arg("codec"), py::arg("values"), py::arg("to"));
   module.def("decode", &Decode, py::arg("codec"), py::arg("message"), py::arg("values"));

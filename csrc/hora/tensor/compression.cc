@@ -1,17 +1,13 @@
 #include "hora/tensor/compression.h"
 
-#include <array>
-#include <string_view>
-
 #include "hora/base/format.h"
 
 namespace hora {
 
 std::string ToString(const Compression& compression) {
-  constexpr std::array<std::string_view, kCodecCount> kNames = {
-      "none", "bfloat16", "float16", "int8", "int4", "one bit", "top"};
-  std::string text(kNames[static_cast<std::size_t>(compression.codec)]);
-  if (compression.codec == Codec::kTopK) text += fmt::format(" {:.4g} %", 100 * compression.share);
+  const CodecTraits traits = TraitsOf(compression.codec);
+  std::string text(traits.label);
+  if (traits.has_share) text += fmt::format(" {:.4g} %", 100 * compression.share);
   if (compression.feedback) text += " with feedback";
   if (compression.inside_hosts) text += ", also inside hosts";
   return text;
@@ -19,7 +15,7 @@ std::string ToString(const Compression& compression) {
 
 bool IsValid(const Compression& compression) {
   if (static_cast<int>(compression.codec) >= kCodecCount) return false;
-  if (compression.codec != Codec::kTopK) return compression.share == 0.0f;
+  if (!TraitsOf(compression.codec).has_share) return compression.share == 0.0f;
   return compression.share > 0.0f && compression.share <= 0.5f;
 }
 

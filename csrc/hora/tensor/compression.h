@@ -3,11 +3,13 @@
 
 #include <cstdint>
 #include <string>
+#include <string_view>
 
 #include "hora/tensor/dtype.h"
 
 namespace hora {
 
+// The values are part of the wire format: append, never renumber.
 enum class Codec : std::uint8_t {
   kNone,
   kBFloat16,
@@ -18,6 +20,36 @@ enum class Codec : std::uint8_t {
   kTopK,    // only the elements of largest magnitude
 };
 inline constexpr int kCodecCount = 7;
+
+struct CodecTraits {
+  std::string_view name;   // the member of hora._core.Codec, and the class in hora.codecs
+  std::string_view label;  // the codec in error messages
+  bool has_share = false;  // uses Compression::share
+};
+
+// Returns the properties of `codec`. The name is empty if `codec` is not an enumerator.
+constexpr CodecTraits TraitsOf(Codec codec) {
+  switch (codec) {
+    case Codec::kNone:
+      return {.name = "Uncompressed", .label = "none"};
+    case Codec::kBFloat16:
+      return {.name = "BF16", .label = "bfloat16"};
+    case Codec::kFloat16:
+      return {.name = "FP16", .label = "float16"};
+    case Codec::kInt8:
+      return {.name = "Int8", .label = "int8"};
+    case Codec::kInt4:
+      return {.name = "Int4", .label = "int4"};
+    case Codec::kOneBit:
+      return {.name = "OneBit", .label = "one bit"};
+    case Codec::kTopK:
+      return {.name = "TopK", .label = "top", .has_share = true};
+  }
+  return {};
+}
+
+static_assert(TraitsOf(static_cast<Codec>(kCodecCount)).name.empty(),
+              "kCodecCount must count every Codec");
 
 struct Compression {
   Codec codec = Codec::kNone;

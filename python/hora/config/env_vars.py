@@ -308,6 +308,8 @@ def _check_secret_file(text: str) -> str:
 
 REPLACE_GLOO = "HORA_REPLACE_GLOO"
 COMPRESS = "HORA_COMPRESS"
+# The classes of hora.codecs, in lowercase. horarun reads this list without loading the engine.
+CODEC_NAMES = ("bf16", "fp16", "int8", "int4", "onebit", "topk")
 # The engine reads these variables under their former names.
 _ENGINE_NAMES = {"HORA_NCCL_SINGLE_RANK": "HORA_NCCL_ALONE"}
 _MILLION = 1_000_000
@@ -423,8 +425,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                        "pinned memory that a rank caches for copies between host and GPU")),
     ),
     "Performance": (
-        _choice(COMPRESS, "none",
-                ("none", "auto", "bf16", "fp16", "int8", "int4", "onebit", "topk"),
+        _choice(COMPRESS, "none", ("none", "auto", *CODEC_NAMES),
                 "the codec of each DDP model and PyTorch `DistributedOptimizer` that has none; set "
                 "it before `import torch`"),
         _engine(_bytes("HORA_FUSION_THRESHOLD_BYTES", 128 << 20,

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <iterator>
 #include <limits>
 #include <random>
 #include <vector>
@@ -20,6 +21,7 @@ constexpr Compression kInt4{.codec = Codec::kInt4};
 constexpr Compression kOneBit{.codec = Codec::kOneBit};
 constexpr Compression kTopTenth{.codec = Codec::kTopK, .share = 0.1f};
 constexpr Compression kCodecs[] = {kBFloat16, kFloat16, kInt8, kInt4, kOneBit, kTopTenth};
+static_assert(std::size(kCodecs) == kCodecCount - 1, "kCodecs must list every codec but kNone");
 
 Floats Normal(std::size_t elements, unsigned seed = 7) {
   std::mt19937 random(seed);

@@ -102,7 +102,8 @@ TEST(Serialization, ReadsFramesAtAnyAddress) {
 TEST(Serialization, NamesTheFieldThatIsOutOfRange) {
   OpParams params = SampleParams();
   params.kind = static_cast<OpKind>(kOpKindCount);
-  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: kind is 7");
+  EXPECT_EQ(DecodeError(WithParams(params)),
+            "malformed frame: kind is " + std::to_string(kOpKindCount));
   params = SampleParams();
   params.dtype = static_cast<DType>(kDTypeCount);
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: dtype is 21");
@@ -138,8 +139,9 @@ TEST(Serialization, CompressionRoundTripsAndIsValidated) {
   EXPECT_EQ(DecodeError(WithParams(params)),
             "malformed frame: codec 6 with a share of 2 is invalid");
   params.compression = {.codec = static_cast<Codec>(kCodecCount)};
-  EXPECT_EQ(DecodeError(WithParams(params)),
-            "malformed frame: codec 7 with a share of 0 is invalid");
+  EXPECT_EQ(
+      DecodeError(WithParams(params)),
+      "malformed frame: codec " + std::to_string(kCodecCount) + " with a share of 0 is invalid");
 }
 
 TEST(Serialization, BoundsGroups) {

@@ -40,8 +40,9 @@ bool AllFinite(const std::byte* from, std::size_t count, std::size_t stride,
   return finite;
 }
 
-const QuantizedFormat& FormatOf(Codec codec) {
-  return codec == Codec::kInt8 ? kInt8Blocks : kInt4Blocks;
+bool HasFiniteScales(const QuantizedFormat& format, const std::byte* from, std::size_t elements) {
+  const std::size_t blocks = (elements + format.block - 1) / format.block;
+  return AllFinite(from, blocks, QuantizedBytes(format, format.block), kExponentOfBFloat16);
 }
 
 // --- kOneBit: each block stores a bfloat16 magnitude and its signs -------------------------------
@@ -155,8 +156,9 @@ std::size_t EncodedBytes(const Compression& compression, std::size_t elements) {
     case Codec::kFloat16:
       return 2 * elements;
     case Codec::kInt8:
+      return QuantizedBytes(kInt8Blocks, elements);
     case Codec::kInt4:
-      return QuantizedBytes(FormatOf(compression.codec), elements);
+      return QuantizedBytes(kInt4Blocks, elements);
     case Codec::kOneBit:
       return SignBytes(elements);
     case Codec::kTopK:
@@ -175,8 +177,9 @@ void Encode(const Compression& compression, std::span<const float> chunk, std::b
     case Codec::kFloat16:
       return EncodeEach<FloatToHalf>(chunk.data(), to, chunk.size());
     case Codec::kInt8:
+      return Quantize(kInt8Blocks, chunk, to);
     case Codec::kInt4:
-      return Quantize(FormatOf(compression.codec), chunk, to);
+      return Quantize(kInt4Blocks, chunk, to);
     case Codec::kOneBit:
       return EncodeSigns(compression, chunk, to);
     case Codec::kTopK:
@@ -196,8 +199,10 @@ bool Decode(const Compression& compression, const std::byte* from, std::span<flo
       LoadFloats(DType::kFloat16, from, 1.0f, chunk);
       break;
     case Codec::kInt8:
+      Dequantize(kInt8Blocks, from, chunk);
+      break;
     case Codec::kInt4:
-      Dequantize(FormatOf(compression.codec), from, chunk);
+      Dequantize(kInt4Blocks, from, chunk);
       break;
     case Codec::kOneBit:
       DecodeSigns(from, chunk);
@@ -218,11 +223,9 @@ bool IsFinite(const Compression& compression, const std::byte* from, std::size_t
     case Codec::kFloat16:
       return AllFinite(from, elements, 2, kExponentOfHalf);
     case Codec::kInt8:
-    case Codec::kInt4: {
-      const QuantizedFormat& format = FormatOf(compression.codec);
-      return AllFinite(from, blocks(format.block), QuantizedBytes(format, format.block),
-                       kExponentOfBFloat16);
-    }
+      return HasFiniteScales(kInt8Blocks, from, elements);
+    case Codec::kInt4:
+      return HasFiniteScales(kInt4Blocks, from, elements);
     case Codec::kOneBit:
       return AllFinite(from, blocks(kSignBlock), SignBytes(kSignBlock), kExponentOfBFloat16);
     case Codec::kTopK:

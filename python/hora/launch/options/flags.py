@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from hora.config.env_vars import VARIABLES, horovod_parser
+from hora.config.env_vars import CODEC_NAMES, VARIABLES, horovod_parser
 from hora.config.parsers import (
     STALL_CHECKS_DISABLED,
     ValueParser,
@@ -118,7 +118,7 @@ NETWORK = (
             "that is up (default: all but loopback and link-local addresses)", "LIST"),
     Setting(("--compress",), "HORA_COMPRESS",
             "compress the gradients of DDP models and of DistributedOptimizer between hosts: "
-            "auto, bf16, fp16, int8, int4, onebit, topk or none", "CODEC"),
+            f"auto, {', '.join(CODEC_NAMES)} or none", "CODEC"),
     Setting(("--port-range",), "HORA_PORT_RANGE",
             "listen only on these TCP ports; allow 2 per rank of a host and 8 more", "LOW-HIGH"),
     Setting(("--racks",), "HORA_RACKS",

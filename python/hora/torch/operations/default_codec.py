@@ -9,11 +9,14 @@ from typing import Literal
 import torch
 from torch.nn.parameter import is_lazy
 
-from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
+from hora import codecs
+from hora.codecs import Codec
 from hora.config.compress_report import report
-from hora.config.env_vars import COMPRESS, checked_value
+from hora.config.env_vars import CODEC_NAMES, COMPRESS, checked_value
 
-_CODECS = {kind.__name__.lower(): kind for kind in (BF16, FP16, Int8, Int4, OneBit, TopK)}
+_CODECS = {
+    name.lower(): getattr(codecs, name) for name in codecs.__all__ if name.lower() in CODEC_NAMES
+}
 
 
 def default_codec() -> Codec | Literal["auto"] | None:
