@@ -7,6 +7,7 @@ namespace hora::bindings {
 
 void BindBootstrap(pybind11::module_& module);
 void BindC10d(pybind11::module_& module);
+void BindCgroup(pybind11::module_& module);
 void BindCodecs(pybind11::module_& module);
 void BindConstants(pybind11::module_& module);
 void BindDevice(pybind11::module_& module);

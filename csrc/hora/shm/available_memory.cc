@@ -23,6 +23,9 @@ constexpr CgroupFiles kCgroupV1 = {"memory.limit_in_bytes", "memory.usage_in_byt
                                    "total_active_file", "total_inactive_file"};
 constexpr CgroupFiles kCgroupV2 = {"memory.max", "memory.current", "active_file", "inactive_file"};
 
+// cgroup v1 reports "unlimited" as a number above this one.
+constexpr std::size_t kUnlimitedInCgroupV1 = std::size_t{1} << 60;
+
 // Returns the number after `label` in a file of "label number ..." lines, or 0.
 std::size_t ReadField(const fs::path& path, std::string_view label) {
   std::ifstream file(path);
@@ -54,6 +57,17 @@ std::size_t AvailableMemory(const fs::path& root) {
     available = std::min(available, Headroom(folder, is_v2 ? kCgroupV2 : kCgroupV1));
   }
   return available;
+}
+
+std::optional<std::size_t> MemoryLimit(const fs::path& root) {
+  std::optional<std::size_t> lowest;
+  for (const auto& [folder, is_v2] : CgroupsOf("memory", root)) {
+    std::size_t limit = 0;  // stays 0 for a missing file and for "max"
+    std::ifstream(folder / (is_v2 ? kCgroupV2 : kCgroupV1).limit) >> limit;
+    if (limit == 0 || limit >= kUnlimitedInCgroupV1) continue;
+    lowest = std::min(lowest.value_or(limit), limit);
+  }
+  return lowest;
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-"""The names of ``hora._core``, which is imported on first use, because horarun rarely needs it."""
+"""The names of ``hora._core``, which is imported on first use, so that horarun starts quickly."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ if TYPE_CHECKING:
         Rendezvous,
         RendezvousMonitor,
         StoreServer,
+        available_memory,
         choose_address,
         choose_server_address,
+        cpu_quota,
         host_identity,
         init_failure_message,
         is_in_rack_list,
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
         launcher_variables,
         make_offer,
         measurable_host_counts,
+        memory_limit,
         network_interfaces,
         other_addresses,
         parse_slurm_counts,
@@ -37,11 +40,11 @@ if TYPE_CHECKING:
 
     __all__ = [
         "HorarunLauncher", "Launcher", "RankRecord", "Rendezvous", "RendezvousMonitor",
-        "StoreServer", "choose_address", "choose_server_address", "host_identity",
-        "init_failure_message", "is_in_rack_list", "job_id_of_key", "launcher_variables",
-        "make_offer", "measurable_host_counts", "network_interfaces", "other_addresses",
-        "parse_slurm_counts", "place_rank", "rack_in_list", "reach", "read_offer",
-        "read_secret_file", "report_init_failure",
+        "StoreServer", "available_memory", "choose_address", "choose_server_address", "cpu_quota",
+        "host_identity", "init_failure_message", "is_in_rack_list", "job_id_of_key",
+        "launcher_variables", "make_offer", "measurable_host_counts", "memory_limit",
+        "network_interfaces", "other_addresses", "parse_slurm_counts", "place_rank", "rack_in_list",
+        "reach", "read_offer", "read_secret_file", "report_init_failure",
     ]  # fmt: skip
 else:
 

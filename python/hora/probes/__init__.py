@@ -1,1 +1,1 @@
-"""Detection of the GPUs and plugins that are available on this host."""
+"""Detection of this host's CPUs, GPUs, plugins and cgroup limits."""

@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from hora._internal.kernel_files import read_kernel_file
+from hora._internal.kernel_files import read_kernel_file, read_numbers
 from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags, mebibytes
 from hora.errors import HoraError
 from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
-from hora.probes.cgroup import core_limit, memory_limit, read_numbers
+from hora.probes.cgroup import core_limit, memory_limit
 
 _PROBE_BYTES = 1 << 20
 _AVX2 = {"avx2", "fma", "f16c"}

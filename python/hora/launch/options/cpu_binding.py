@@ -39,7 +39,8 @@ def default_threads(environ: Mapping[str, str], local_size: int) -> int:
         threads = sum(map(len, map(_cores, cpu_sockets()))) // local_size
     else:
         threads = threads_per_rank(_sockets_for(local_size), local_size)
-    if (quota := core_limit()) is not None:
+    # core_limit loads the engine, which takes milliseconds.
+    if threads > 1 and (quota := core_limit()) is not None:
         threads = min(threads, int(quota / local_size))
     return max(1, threads)
 

@@ -6,9 +6,9 @@ import signal
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from hora._internal.kernel_files import read_numbers
 from hora._internal.message_text import ranks_text
 from hora.launch.ranks.worker_group import Rank
-from hora.probes.cgroup import read_numbers
 
 
 def signal_name(signum: int) -> str:

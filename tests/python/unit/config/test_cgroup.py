@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 from hora.probes.cgroup import available_memory, core_limit, memory_limit
 
@@ -37,6 +39,20 @@ def test_cgroup_v1_limits_are_read(tmp_path):
         "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "-1\n",
     })  # fmt: skip
     assert (memory_limit(tmp_path), core_limit(tmp_path)) == (7000, 2.0)
+
+
+def test_unlimited_cgroup_v1_gives_no_limit(tmp_path):
+    write(tmp_path, {"proc/self/cgroup": "4:memory:/\n"})
+    write(tmp_path, {"sys/fs/cgroup/memory/memory.limit_in_bytes": "9223372036854771712\n"})
+    assert memory_limit(tmp_path) is None
+
+
+def test_limits_are_unknown_without_the_engine(tmp_path, monkeypatch):
+    write(tmp_path, {"proc/self/cgroup": "0::/\n"})
+    write(tmp_path, {"sys/fs/cgroup/memory.max": "5000\n", "sys/fs/cgroup/cpu.max": "2 1\n"})
+    assert (memory_limit(tmp_path), core_limit(tmp_path)) == (5000, 2.0)
+    monkeypatch.setitem(sys.modules, "hora._core", None)
+    assert (memory_limit(tmp_path), core_limit(tmp_path)) == (None, None)
 
 
 def test_available_memory_is_the_least_of_the_host_and_its_groups(tmp_path):
