@@ -25,14 +25,26 @@ export CMAKE_BUILD_PARALLEL_LEVEL := $(JOBS)
 unexport PYTHONDONTWRITEBYTECODE
 
 # Stamp files. They are in the virtual environment, so removing it invalidates them.
-SETUP   := $(VENV)/.hora-setup
-INSTALL := $(VENV)/.hora-install
+SETUP            := $(VENV)/.hora-setup
+REGULAR_INSTALL  := $(VENV)/.hora-install
+EDITABLE_INSTALL := $(VENV)/.hora-develop
+DEMO_INSTALL     := $(VENV)/.hora-run-install
+# The installation that the other targets use. It is editable from `make develop` to `make install`.
+IS_EDITABLE := $(or $(filter develop,$(MAKECMDGOALS)),$(wildcard $(EDITABLE_INSTALL)))
+ifneq ($(filter install,$(MAKECMDGOALS)),)
+  IS_EDITABLE :=
+endif
+INSTALL := $(if $(IS_EDITABLE),$(EDITABLE_INSTALL),$(REGULAR_INSTALL))
 # In a fresh clone, `make run` uses a smaller setup and build.
 RUN_SETUP   := $(if $(wildcard $(SETUP)),$(SETUP),$(VENV)/.hora-run-setup)
-RUN_INSTALL := $(if $(wildcard $(INSTALL)),$(INSTALL),$(VENV)/.hora-run-install)
+RUN_INSTALL := $(if $(IS_EDITABLE)$(wildcard $(INSTALL)),$(INSTALL),$(DEMO_INSTALL))
 TOOLS       := pyproject.toml tools/pins.txt $(wildcard tools/setup*.sh)
-SOURCES := CMakeLists.txt pyproject.toml \
-  $(shell find cmake csrc include python -type f -not -path '*/__pycache__/*' 2>/dev/null)
+# The build outputs that `make develop` copies into the source tree.
+COMPILED := $(wildcard $(addprefix python/hora/,*.so include share sbom.cdx.json hora_cuda_omitted.txt))
+files_in = $(shell find $(1) -type f -not -path '*/__pycache__/*' 2>/dev/null)
+CORE_SOURCES := CMakeLists.txt pyproject.toml python/hora/version.py $(call files_in,cmake csrc include)
+SOURCES := $(CORE_SOURCES) $(filter-out $(COMPILED) $(addsuffix /%,$(COMPILED)),$(call files_in,python))
+BUILD_OPTIONS := HORA_PLUGINS=ON HORA_CUDA=$(HORA_CUDA) HORA_WERROR=ON HORA_BUILD_TESTS=ON
 # Interpreters to build wheels for. Empty means all that are installed.
 PYTHONS ?=
 # Fuzzing time per target.
@@ -45,11 +57,11 @@ REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help help-all run setup build install install-newest-torch install-ecosystem-ci test-quick test test-all test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
+.PHONY: help help-all run setup build install develop install-newest-torch install-ecosystem-ci test-quick test test-all ci test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
   bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm record-api release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
-MAIN_TARGETS := run install test-quick test test-all check lint format docs clean
+MAIN_TARGETS := run install develop test-quick test test-all check lint format docs clean
 FORMAT_HELP := sed -E 's/:.*\#\# /\t/' | expand -t 22
 
 help: ## List the main targets
@@ -66,8 +78,12 @@ $(VENV)/.hora-run-setup: $(TOOLS)
 	@tools/setup.sh run "$(PYTHON)" "$(VENV)" "$(TORCH)"
 	@touch $@
 
-$(VENV)/.hora-run-install: $(RUN_SETUP) $(SOURCES)
-	@tools/install.sh $(BIN)/python HORA_PLUGINS=OFF
+# The compiler flags are those of `make install`, which can then reuse the objects. The warnings of
+# an untested compiler must not prevent the demo, so they cause a second build without -Werror.
+$(DEMO_INSTALL): $(RUN_SETUP) $(SOURCES)
+	@tools/install.sh $(BIN)/python HORA_PLUGINS=OFF HORA_WERROR=ON || { \
+	  grep -qF '[-Werror' build/install.log && echo "install: building again without -Werror" && \
+	  tools/install.sh $(BIN)/python HORA_PLUGINS=OFF HORA_WERROR=OFF; }
 	@touch $@
 
 setup: $(SETUP) ## Install missing dependencies: system packages (as root), .venv, torch, tools
@@ -79,9 +95,16 @@ build: $(SETUP) ## Build the C++ libraries and tests (preset dev)
 	cmake --preset dev
 	cmake --build --preset dev
 
-install: $(INSTALL) ## Install the package into .venv, with the plugins that this machine can build
-$(INSTALL): $(SETUP) $(SOURCES)
-	@tools/install.sh $(BIN)/python HORA_PLUGINS=ON HORA_CUDA=$(HORA_CUDA) HORA_WERROR=ON HORA_BUILD_TESTS=ON
+install: $(REGULAR_INSTALL) ## Install the package into .venv, with the plugins that this machine can build
+$(REGULAR_INSTALL): $(SETUP) $(SOURCES)
+	@rm -f $(EDITABLE_INSTALL) $(DEMO_INSTALL)
+	@tools/install.sh $(BIN)/python $(BUILD_OPTIONS)
+	@touch $@
+
+develop: $(EDITABLE_INSTALL) ## Install in editable mode: an edit of a Python file takes effect at once
+$(EDITABLE_INSTALL): $(SETUP) $(CORE_SOURCES)
+	@rm -rf $(REGULAR_INSTALL) $(DEMO_INSTALL) $(COMPILED)
+	@tools/install.sh --editable $(BIN)/python $(BUILD_OPTIONS)
 	@touch $@
 
 test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2 ranks (6 minutes on 2 cores)
@@ -95,6 +118,9 @@ test: $(SETUP) ## Run the checks, the linters and the tests of every component (
 test-all: test ## Run test, test-extended and test-launchers
 	$(MAKE) test-extended
 	$(MAKE) test-launchers
+
+ci: ## Run .ci/run, the whole CI suite (needs root; an hour on 2 cores)
+	.ci/run
 
 test-launchers: $(INSTALL) ## Run every kind of program under every launcher on two hosts (needs root)
 	$(BIN)/python -m pytest -v -p no:cacheprovider --slow tests/python/integration/rendezvous/test_launchers.py
@@ -299,4 +325,4 @@ pins: ## Regenerate tools/pins.txt, the package versions that setup installs
 	tools/renew_pins.sh "$(PYTHON)"
 
 clean: ## Remove the build outputs (keeps .venv)
-	rm -rf build dist site $(INSTALL) $(VENV)/.hora-run-install
+	rm -rf build dist site $(COMPILED) $(REGULAR_INSTALL) $(EDITABLE_INSTALL) $(DEMO_INSTALL)

@@ -15,9 +15,10 @@ if [ -n "${HORA_SETUP_ALL:-}" ]; then wanted+=(openssh-server openssh-client ipr
 # For Spark (make test-ecosystem-ci).
 if [ -n "${HORA_SETUP_ALL:-}" ] && ! command -v java >/dev/null; then wanted+=(default-jre-headless); fi
 # Optional packages. A plugin is built only if its library is installed.
-optional=()
+# ccache is part of each compile command, so installing it after `make run` would rebuild the core.
+optional=(ccache)
 if [ "$purpose" = test ]; then
-  optional+=(ccache libgloo-dev libopenmpi-dev openmpi-bin libmpich-dev mpich)
+  optional+=(libgloo-dev libopenmpi-dev openmpi-bin libmpich-dev mpich)
 fi
 # For the Slurm tests, which start the daemons themselves. Opt-in, because these install daemons
 # too.

@@ -39,7 +39,9 @@ if [ "$pins" != "$(cat "$own/pins.txt" 2>/dev/null)" ]; then
   echo "test_ecosystem: installing the frameworks into $own"
   "$python" -m venv --clear "$own"
   packages='import sysconfig; print(sysconfig.get_path("purelib"))'
-  "$python" -c "$packages" >"$("$own/bin/python" -c "$packages")/hora.pth"
+  # addsitedir also reads the .pth file of `make develop`.
+  echo "import site; site.addsitedir('$("$python" -c "$packages")')" \
+    >"$("$own/bin/python" -c "$packages")/hora.pth"
   # PySpark has no wheel, and building one takes as long as installing the other packages.
   pip wheel --wheel-dir "$own/wheels" --requirement <(grep ^pyspark <<<"$pins") &
   build_pid=$!

@@ -125,7 +125,9 @@ def horovod_variables() -> list[str]:
 def _create_environment(folder: Path, *more_packages: Path) -> None:
     """Creates a virtual environment that also imports the packages of this one."""
     venv.create(folder, clear=True, symlinks=True)
-    shared = [*(path for path in sys.path if path.endswith("-packages")), *more_packages]
+    editable = str(ROOT / "python")  # on the path after `make develop`
+    shared = [path for path in sys.path if path.endswith("-packages") or path == editable]
+    shared += map(str, more_packages)
     own = Path(sysconfig.get_path("platlib", vars={"platbase": folder}))
     (own / "shared.pth").write_text("".join(f"{path}\n" for path in shared))
 

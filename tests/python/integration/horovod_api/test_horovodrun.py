@@ -11,6 +11,7 @@ import zipfile
 
 import manual
 import pytest
+from hora.version import IMPORTED_FROM
 
 # Importing horovod.torch would take seconds, and horovod.common needs no framework.
 TRAIN = """
@@ -36,7 +37,8 @@ def run(tmp_path):
     folder = tmp_path / "an environment"
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/python*/site-packages")
-    (packages / "outer.pth").write_text("\n".join(path for path in sys.path if "-packages" in path))
+    outer = [path for path in sys.path if "-packages" in path or path == IMPORTED_FROM]
+    (packages / "outer.pth").write_text("\n".join(outer))
     (tmp_path / "train.py").write_text(TRAIN)
     with zipfile.ZipFile(tmp_path / WHEEL, "w") as wheel:
         for name, text in MOCK.items():
