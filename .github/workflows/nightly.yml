@@ -1,0 +1,38 @@
+# The whole CI suite, .ci/run, on the default branch.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    # The tests emulate hosts with network namespaces, which need a privileged container.
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged --shm-size=4g
+    env:
+      CCACHE_DIR: /var/cache/ccache
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/cache@v4
+        with:
+          path: ${{ env.CCACHE_DIR }}
+          key: ccache-${{ github.sha }}
+          restore-keys: ccache-
+      - run: make ci
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: logs
+          path: |
+            build/*.log
+            build/test-logs
