@@ -10,6 +10,7 @@ from pathlib import Path
 FOLDERS = ("include", "csrc", "python", "tests", "tools", "benchmarks", "examples")
 SUFFIXES = (".h", ".cc", ".cu", ".py", ".pyi")
 SKIPPED = {"third_party", "__pycache__", "build", "results"}
+INSTALLED_HEADERS = Path("python/hora/include")  # `make develop` copies include/ there
 
 # The files to check, relative to the repository root. None means all files.
 Changed = set[Path] | None
@@ -93,7 +94,8 @@ def read_tree(root: Path) -> list[SourceFile]:
     for folder in FOLDERS:
         for path in sorted((root / folder).rglob("*")):
             relative = path.relative_to(root)
-            if path.suffix in SUFFIXES and path.is_file() and not SKIPPED & set(relative.parts):
+            is_skipped = SKIPPED & set(relative.parts) or relative.is_relative_to(INSTALLED_HEADERS)
+            if path.suffix in SUFFIXES and path.is_file() and not is_skipped:
                 found.append(SourceFile(relative, path.read_text(encoding="utf-8")))
     return found
 

@@ -270,6 +270,11 @@ def test_the_checks_read_the_project_itself(check) -> None:
     assert count > 0
 
 
+def test_headers_that_make_develop_installs_are_not_read(tmp_path: Path) -> None:
+    write(tmp_path, {"python/hora/include/hora/a.h": "", "include/hora/a.h": ""})
+    assert [str(file.path) for file in check_layers.read_tree(tmp_path)] == ["include/hora/a.h"]
+
+
 def problem_files(check, root: Path, *changed: str) -> set[str]:
     """Returns the files in which `check` finds a problem if it is given the changed files."""
     return {str(problem.path) for problem in check(root, set(map(Path, changed)))[1]}
