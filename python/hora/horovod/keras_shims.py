@@ -17,7 +17,7 @@ _LAST_ARGUMENTS = ("num_groups", "groups")
 def DistributedOptimizer(*args: Any, **options: Any) -> Any:
     """Reads the argument after ``op`` as ``num_groups``, not as ``backward_passes_per_step``."""
     last = args[_SHARED_ARGUMENTS:]
-    if len(last) > len(_LAST_ARGUMENTS):  # only hora's signature has so many
-        return optimizer.DistributedOptimizer(*args, **options)
-    named = dict(zip(_LAST_ARGUMENTS, last, strict=False))
-    return optimizer.DistributedOptimizer(*args[:_SHARED_ARGUMENTS], **named, **options)
+    if len(last) <= len(_LAST_ARGUMENTS):  # only hora's signature has more
+        args = args[:_SHARED_ARGUMENTS]
+        options = dict(zip(_LAST_ARGUMENTS, last, strict=False)) | options
+    return optimizer.DistributedOptimizer(*args, **options)
