@@ -822,7 +822,7 @@ class GradientRecords:
     def frozen(self) -> list[int]: ...  # the parameters that do not require grad
     def find_modified(self) -> int | None: ...  # a gradient that has changed since its hook
     def remember(self) -> None: ...  # records the identity and the version of every gradient
-    def changes(self) -> list[tuple[int, bool]]:
+    def changes(self, accumulated: int | None = None) -> list[tuple[int, bool]]:
         """Returns (index, is another tensor) per gradient that has changed since ``remember``."""
 
 class Overlap:
@@ -846,7 +846,6 @@ class GradientSender:
         options: Options,
         checksum: Callable[[Any], int],
         has_aliases: Callable[[Any], bool],
-        can_exchange: Callable[[Any, Any], bool],
         defer_copy: Callable[[Any, CopyTask], bool],
     ) -> None: ...
     def set_route(self, index: int, key: str, is_direct: bool, overlap: Overlap) -> None: ...
@@ -875,9 +874,10 @@ class GradientCollector:
         records: GradientRecords,
         sender: GradientSender,
         *,
-        on_pass: Callable[[bool], None],
+        on_first_pass: Callable[[int], None],
+        on_first_ready: Callable[[], None],
         on_ready: Callable[[int], None],
-        on_overrun: Callable[[int], None],
+        on_further_pass: Callable[[int], None],
         on_foreign: Callable[[int], None],
     ) -> None: ...
     def configure(

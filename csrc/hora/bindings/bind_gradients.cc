@@ -32,7 +32,7 @@ void BindRecords(py::module_& module) {
       .def("frozen", &GradientRecords::Frozen)
       .def("find_modified", &GradientRecords::FindModified)
       .def("remember", &GradientRecords::Remember)
-      .def("changes", &GradientRecords::Changes);
+      .def("changes", &GradientRecords::Changes, py::arg("accumulated") = py::none());
 }
 
 void BindSender(py::module_& module) {
@@ -43,17 +43,16 @@ void BindSender(py::module_& module) {
       .value("COPY", Overlap::kCopy)
       .value("IN_PLACE", Overlap::kInPlace);
   const auto make = [](std::shared_ptr<GradientRecords> records, py::handle options,
-                       py::object checksum, py::object has_aliases, py::object can_exchange,
-                       py::object defer_copy) {
+                       py::object checksum, py::object has_aliases, py::object defer_copy) {
     return std::make_shared<GradientSender>(std::move(records), OptionsOf(options),
                                             GradientQueries{.checksum = std::move(checksum),
                                                             .has_aliases = std::move(has_aliases),
-                                                            .can_exchange = std::move(can_exchange),
+
                                                             .defer_copy = std::move(defer_copy)});
   };
   py::class_<GradientSender, std::shared_ptr<GradientSender>>(module, "GradientSender")
       .def(py::init(make), py::arg("records"), py::arg("options"), py::arg("checksum"),
-           py::arg("has_aliases"), py::arg("can_exchange"), py::arg("defer_copy"))
+           py::arg("has_aliases"), py::arg("defer_copy"))
       .def("set_route", &GradientSender::SetRoute)
       .def("send_remaining", &GradientSender::SendRemaining)
       .def("take", &GradientSender::Take)
@@ -69,13 +68,15 @@ void BindSender(py::module_& module) {
 
 void BindCollector(py::module_& module) {
   const auto make = [](std::shared_ptr<GradientRecords> records,
-                       std::shared_ptr<GradientSender> sender, py::object on_pass,
-                       py::object on_ready, py::object on_overrun, py::object on_foreign) {
+                       std::shared_ptr<GradientSender> sender, py::object on_first_pass,
+                       py::object on_first_ready, py::object on_ready, py::object on_further_pass,
+                       py::object on_foreign) {
     return std::make_shared<GradientCollector>(
         std::move(records), std::move(sender),
-        CollectorCallbacks{.on_pass = std::move(on_pass),
+        CollectorCallbacks{.on_first_pass = std::move(on_first_pass),
+                           .on_first_ready = std::move(on_first_ready),
                            .on_ready = std::move(on_ready),
-                           .on_overrun = std::move(on_overrun),
+                           .on_further_pass = std::move(on_further_pass),
                            .on_foreign = std::move(on_foreign)});
   };
   const auto configure = [](GradientCollector& collector, int passes, bool counts_passes,
@@ -86,8 +87,9 @@ void BindCollector(py::module_& module) {
                          .on_gradient = std::move(on_gradient)});
   };
   py::class_<GradientCollector, std::shared_ptr<GradientCollector>>(module, "GradientCollector")
-      .def(py::init(make), py::arg("records"), py::arg("sender"), py::arg("on_pass"),
-           py::arg("on_ready"), py::arg("on_overrun"), py::arg("on_foreign"))
+      .def(py::init(make), py::arg("records"), py::arg("sender"), py::arg("on_first_pass"),
+           py::arg("on_first_ready"), py::arg("on_ready"), py::arg("on_further_pass"),
+           py::arg("on_foreign"))
       .def("configure", configure, py::arg("passes"), py::arg("counts_passes"),
            py::arg("uses_buckets"), py::arg("on_gradient"))
       .def("set_parameter", &GradientCollector::SetParameter)

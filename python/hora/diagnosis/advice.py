@@ -9,6 +9,7 @@ from hora.diagnosis.call_site import (
     is_in_ddp_forward,
     known_call,
     program_frames,
+    reads_through_optimizer,
     reduces_gradients,
 )
 from hora.diagnosis.collect import RankReport
@@ -23,6 +24,11 @@ DDP_FORWARD_REMEDY = (
     "DDP's forward pass communicates, for example to broadcast the buffers of batch norm. To "
     "evaluate on some ranks only, call model.module instead of the model."
 )
+OPTIMIZER_READ_REMEDY = (
+    'Iterating over "params" in optimizer.param_groups reduces the gradients of the last backward '
+    "pass, and so does a method that the wrapped optimizer's class adds. Do that on all ranks, or "
+    "read the local gradients through model.parameters()."
+)
 _REMEDIES = {
     NEW_GROUP: NEW_GROUP_REMEDY,
     DATA_LOADER: "Check its dataset and the workers of its loader.",
@@ -32,6 +38,11 @@ _REMEDIES = {
 def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cycle: bool) -> str:
     """Returns why ``late`` has not made the call that ``waiter`` waits in, or "" if unknown."""
     advice = _find_cause(waiter, operation, late, is_cycle)
+    # Without a cycle, the late rank may be about to read as well.
+    is_read = reads_through_optimizer(waiter.stack) and (is_cycle or not advice)
+    if is_read or (is_cycle and reads_through_optimizer(late.stack)):
+        reader = waiter if is_read else late
+        return f"Rank {reader.rank} reads through its optimizer. {OPTIMIZER_READ_REMEDY}"
     is_forward = is_in_ddp_forward(waiter.stack) and not reduces_gradients(late.stack)
     return f"{advice} {DDP_FORWARD_REMEDY}".lstrip() if is_forward and is_cycle else advice
 

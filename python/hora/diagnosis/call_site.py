@@ -18,6 +18,10 @@ _GRADIENT_REDUCTION = re.compile(
     r'|/torch/(?:autograd/|nn/parallel/distributed\.py", line \d+ in _pre_forward)'
 )
 _DDP_FORWARD = re.compile(r'/torch/nn/parallel/distributed\.py", line \d+ in _(pre|post)_forward')
+_OPTIMIZER_READ = re.compile(
+    r'/hora/torch/optimizer/distributed_optimizer\.py", line \d+ in _reduce_for_reader$',
+    re.MULTILINE,
+)
 # The calls that users know by name. The patterns match "file:function".
 _KNOWN_CALLS = {
     DATA_LOADER: re.compile(r"/torch/utils/data/dataloader\.py:"),
@@ -103,6 +107,11 @@ def holds_gil(stack: str) -> bool:
 def reduces_gradients(stack: str) -> bool:
     """Returns whether the stack is in a distributed optimizer, a backward pass or DDP."""
     return _GRADIENT_REDUCTION.search(stack) is not None
+
+
+def reads_through_optimizer(stack: str) -> bool:
+    """Returns whether the stack reduces gradients because the script reads them."""
+    return _OPTIMIZER_READ.search(stack) is not None
 
 
 def is_in_ddp_forward(stack: str) -> bool:

@@ -63,8 +63,17 @@ class _DistributedOptimizer(torch.optim.Optimizer):
         self._grad_accs: list[Any] = []  # For hooks that libraries register.
         self._synchronized = False
         self._should_synchronize = True
-        if hvd.size() > 1:
+        if hvd.size() > 1 and process_set.included():
             self._register_hooks()
+
+    def load_state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        """Loads the base optimizer's state, and starts a new step."""
+        while self._handles:
+            _, (handle, _) = self._handles.popitem()
+            hvd.synchronize(handle)  # the next step reuses its name
+        self._allreduce_delay = dict.fromkeys(self._allreduce_delay, self.backward_passes_per_step)
+        self._synchronized = False
+        return _base(self).load_state_dict(*args, **kwargs)
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Sets the number of backward passes to accumulate before each reduction."""

@@ -92,8 +92,8 @@ def broadcast_optimizer_state(
         allow_pickle: Pass True on all ranks if the state holds more than plain data and tensors.
             Otherwise such state raises ``UsageError`` on every rank.
     """
-    if isinstance(optimizer, DistributedOptimizer):
-        optimizer._finish_pending()  # reductions in flight still change the residuals
+    if isinstance(optimizer, DistributedOptimizer) and optimizer._reducer.is_pending_in_place:
+        optimizer._finish_pending()  # these reductions still change the residuals
     if allow_pickle:
         received = broadcast_object(
             optimizer.state_dict(), root_rank, process_set=process_set, allow_pickle=True

@@ -108,7 +108,7 @@ NAMES = {
         "torch": "_disable_dynamo",
         "torch._C": "_current_autograd_node _get_deterministic_algorithms _storage_Use_Count",
         _DIST: "_pg_map",
-        "torch.Tensor": "_post_accumulate_grad_hooks _use_count",
+        "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
         "torch.autograd.Variable": "_execution_engine.queue_callback",

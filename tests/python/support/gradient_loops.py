@@ -81,7 +81,7 @@ class Accessing(Distributed):
         super().__init__(hvd, options)
 
     def make_layers(self, generator):
-        """The first gradient is large enough to exchange its memory. The second is transposed."""
+        """The first gradient is large enough for a deferred copy. The second is transposed."""
         values = [torch.randn(shape, generator=generator) for shape in [(130, 128), (7, 9), (9, 7)]]
         values[1] = values[1].t()
         rare = [torch.randn(9, 7, generator=generator) for _ in values]
@@ -90,6 +90,11 @@ class Accessing(Distributed):
     def second_optimizer(self, _):
         super().second_optimizer(None)
         self.set_weight()
+
+    def critic_step(self, argument):
+        if self.options["is_weighted"]:  # the critic's first passes have had no weight
+            self.critic_optimizer.set_weight(1 + (self.time + hvd.rank()) % 3)
+        super().critic_step(argument)
 
     def zero_grad(self, set_to_none):
         super().zero_grad(set_to_none)
@@ -161,6 +166,7 @@ class Accessing(Distributed):
 
     def end_iteration(self):
         super().end_iteration()
+        self.observe([self.critic, [parameter.grad for parameter in self.critic]])
         self.observe([self.parameters, [parameter.grad for parameter in self.parameters]])
         self.observe([alias for alias, _ in self.aliases])
 
@@ -179,7 +185,7 @@ def run(seed, overlap_by_rank):
     loop = Accessing(options | {"overlap": overlap_by_rank[hvd.rank()]})
     with warnings.catch_warnings(record=True) as caught, redirect_stderr(io.StringIO()):
         warnings.simplefilter("always")
-        for action in [*actions, ("synchronize", None)]:
+        for action in [*actions, *training_loops.LAST_ACTIONS]:
             try:
                 loop.run(*action)
             except hvd.UsageError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
@@ -100,6 +101,20 @@ def optimizer_waits_for_a_rank_that_has_shut_down(rank: int) -> None:
         hvd.shutdown()
 
 
+def one_rank_reads_through_the_optimizer(rank: int) -> None:
+    os.environ["HORA_STALL_ABORT_SECONDS"] = str(TIMEOUT.seconds)
+    os.environ["HORA_STALL_WARNING_SECONDS"] = "1"
+    hvd.init()
+    model = torch.nn.Linear(1, 1)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+    model(torch.ones(1)).sum().backward()
+    call = partial(list, optimizer.param_groups[0]["params"]) if rank == 0 else hvd.barrier
+    expected = 'Rank 0 reads through its optimizer. Iterating over "params" .* reduces'
+    with step("read"), pytest.raises(hvd.StallError, match=expected):
+        call()
+    hvd.shutdown()
+
+
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     cycle_across_groups(dist.get_rank())
@@ -107,3 +122,4 @@ if __name__ == "__main__":
     ddp_meets_another_call(dist.get_rank())
     ddp_evaluates_on_one_rank(dist.get_rank())
     optimizer_waits_for_a_rank_that_has_shut_down(dist.get_rank())
+    one_rank_reads_through_the_optimizer(dist.get_rank())

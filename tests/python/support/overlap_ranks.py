@@ -176,6 +176,33 @@ def change_gradients(changed_steps, steps):
     return printed.getvalue(), counts
 
 
+def read_bucket_views():
+    """Returns the gradients submitted during the last backward pass, and a value after it."""
+    parameters, optimizer = _make("plain", gradient_as_bucket_view=True)
+    for _ in range(2):
+        optimizer.zero_grad()
+        count = _count_submitted(_loss(parameters).backward)
+        hvd.barrier()
+        value = parameters[0].grad.mean().item()
+        optimizer.step()
+    return count, value
+
+
+def restore_with_an_idle_rank(kind):
+    """Returns a parameter's value after a step that follows a pass with other weights."""
+    parameters, optimizer = _make(kind)
+    optimizer.set_weight(1.0)
+    state = hvd.elastic.TorchState(optimizer=optimizer)
+    state.save()
+    if hvd.rank() != 2:
+        _loss(parameters).backward()
+    state.restore()
+    optimizer.set_weight(5.0 * (hvd.rank() == 1))
+    _loss(parameters).backward()
+    optimizer.step()
+    return parameters[0].detach().mean().item()
+
+
 def compress_with_state():
     """Returns how often a user-defined compressor runs in a step that changes a gradient."""
     calls = []

@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import random
+from contextlib import suppress
 
 import torch
 from rank_values import seeded
@@ -14,6 +16,12 @@ from torch import nn
 
 FIRST, COUNT = map(int, os.environ.get("HORA_TEST_LOOPS", "0:200").split(":"))
 LAYERS = 3
+# GradScaler may skip the last step, and the critic may have copies in flight.
+LAST_ACTIONS = [("synchronize", None), ("critic step", (None, 0))]
+# Who clears the gradients, and the value of set_to_none.
+CLEARINGS = [
+    (owner, set_to_none) for owner in ("optimizer", "model") for set_to_none in (True, False)
+]
 
 
 def generate(seed, most_steps=4):
@@ -40,7 +48,32 @@ def generate(seed, most_steps=4):
             step.insert(rng.randint(0, len(step)), _unusual_action(rng))
         ending = rng.choices(["step", "skip_synchronize", "skipped step"], [8, 1, 1])[0]
         actions += [*step, (ending, None)]
+    if seed % 4 != 2:  # the other loops have only the passes that the optimizer expects
+        actions = _with_unexpected_passes(random.Random(f"passes {seed}"), options, actions)
     return options, actions
+
+
+def _with_unexpected_passes(rng, options, actions):
+    """Adds passes that are undeclared or discarded, rollbacks, and the steps of a second model."""
+    options["has_critic"] = rng.random() < 0.5
+    extended = list(actions)
+    for _ in range(rng.randint(1, 2 + len(actions) // 4)):
+        rank = rng.choice([None, 0, 1, 2])
+        clearing = rng.choice(CLEARINGS)
+        weighted = {
+            ("backward", None): 3,
+            ("pass on one rank", (rng.randrange(3), rng.random() < 0.5)): 2,
+            ("clear", clearing): 2,
+            ("discarded pass", (rank, clearing, rng.random() < 0.3)): 3,
+            ("checkpoint", None): 1,
+            ("roll back", rng.choice([None, *CLEARINGS])): 2,
+            ("critic step", (rng.choice([None, *CLEARINGS]), rng.randrange(3))): 6,
+        }
+        if not options["has_critic"]:
+            weighted.popitem()
+        (action,) = rng.choices(list(weighted), list(weighted.values()))
+        extended.insert(rng.randrange(len(extended)), action)
+    return extended
 
 
 def _unusual_action(rng):
@@ -61,6 +94,10 @@ def _unusual_action(rng):
     return rng.choices(list(weighted), list(weighted.values()))[0]
 
 
+def _run_out_of_memory(_gradient):
+    raise MemoryError
+
+
 class OneProcess:
     """Runs the actions without hora, on the data of all ranks."""
 
@@ -73,6 +110,12 @@ class OneProcess:
         self.time, self.overflows, self.is_unscaled = 0, False, False
         self.optimizers = []
         self.second_optimizer(None)
+        self.critic = [nn.Parameter(torch.randn(5, generator=seeded(index))) for index in (1, 2)]
+        self.critic_optimizer = self.wrap_critic(torch.optim.SGD(self.critic, lr=0.01))
+        self.saved = None
+
+    def wrap_critic(self, optimizer):
+        return optimizer
 
     def make_layers(self, generator):
         """Each layer has a parameter that all ranks use, and one that only the last rank uses."""
@@ -97,14 +140,89 @@ class OneProcess:
         self.optimizer.zero_grad(set_to_none)
 
     def backward(self, _):
+        self.scaler.scale(self.loss(self.ranks)).backward()
+        self.overflows = False
+
+    def loss(self, ranks):
+        """As in a GAN, the critic rates the model's output, so that each gets gradients."""
         loss = torch.zeros((), requires_grad=True)
-        for rank in self.ranks:
+        for rank in ranks:
             is_last = rank == self.hvd.size() - 1
             factor = (torch.inf if self.overflows and is_last else 1) / len(self.ranks)
-            for value in self.used_values(is_last):
-                loss = loss + factor * (value * self.data(rank, value)).sin().sum()
-        self.scaler.scale(loss).backward()
+            values = [(value * self.data(rank, value)).sin() for value in self.used_values(is_last)]
+            for value in values:
+                loss = loss + factor * value.sum()
+            if self.options.get("has_critic"):
+                scale, shift = self.critic
+                loss = loss + factor * (scale * values[0].mean() + shift).cos().sum()
+        return loss
+
+    def own_ranks(self, rank):
+        """Returns those of this process's ranks that ``rank`` selects; None selects all."""
+        return [own for own in self.ranks if rank is None or own == rank % self.hvd.size()]
+
+    def pass_on_one_rank(self, argument):
+        rank, are_others_idle = argument
+        if ranks := self.own_ranks(rank):
+            self.scaler.scale(self.loss(ranks)).backward()
         self.overflows = False
+        if are_others_idle:
+            self.synchronize(None)
+        else:
+            self.backward(None)
+
+    def clear(self, clearing):
+        owner, set_to_none = clearing
+        if owner == "optimizer":
+            self.zero_grad(set_to_none)
+        else:
+            nn.ParameterList(self.parameters).zero_grad(set_to_none)
+
+    def clear_critic(self, clearing):
+        owner, set_to_none = clearing
+        holder = self.critic_optimizer if owner == "optimizer" else nn.ParameterList(self.critic)
+        holder.zero_grad(set_to_none)
+
+    def discarded_pass(self, argument):
+        """Such as one for Fisher information, or one that runs out of memory."""
+        rank, clearing, fails = argument
+        self.clear(clearing)
+        self.clear_critic(clearing)
+        if not (ranks := self.own_ranks(rank)):
+            return
+        last = [parameter for parameter in self.parameters if parameter.requires_grad][:fails]
+        hooks = [parameter.register_hook(_run_out_of_memory) for parameter in last]
+        with suppress(MemoryError):
+            self.scaler.scale(self.loss(ranks)).backward()
+        for hook in hooks:
+            hook.remove()
+        self.clear(clearing)
+        self.clear_critic(clearing)
+
+    def checkpoint(self, _):
+        values = [parameter.detach().clone() for parameter in self.parameters]
+        self.saved = values, copy.deepcopy(self.optimizer.state_dict())
+
+    def roll_back(self, clearing):
+        if self.saved is None:
+            self.checkpoint(None)
+        values, state = self.saved
+        with torch.no_grad():
+            for parameter, value in zip(self.parameters, values, strict=True):
+                parameter.copy_(value)
+        self.optimizer.load_state_dict(copy.deepcopy(state))
+        if clearing is not None:
+            self.clear(clearing)
+
+    def critic_step(self, argument):
+        clearing, passes = argument
+        if clearing is not None:
+            self.clear_critic(clearing)
+        for _ in range(passes):
+            self.backward(None)
+        with suppress(AssertionError):  # GradScaler has found no gradients
+            self.scaler.step(self.critic_optimizer)
+        vars(self.scaler).get("_per_optimizer_states", {}).pop(id(self.critic_optimizer), None)
 
     def used_values(self, is_last_rank):
         return [parameter for layer in self.layers for parameter in layer[: 1 + is_last_rank]]
@@ -188,6 +306,10 @@ class Distributed(OneProcess):
             algorithm=self.hvd.ShardedUpdate() if kind == "ShardedUpdate" else None,
         )
         self.optimizers.append(self.optimizer)
+
+    def wrap_critic(self, optimizer):
+        options = {name: self.options.get(name) for name in ("compression", "overlap")}
+        return self.hvd.DistributedOptimizer(optimizer, **options)
 
     def no_sync(self, _):
         with self.optimizer.no_sync():

@@ -12,9 +12,8 @@ namespace hora::bindings {
 
 // Python functions for what only PyTorch knows about a gradient.
 struct GradientQueries {
-  pybind11::object checksum;      // (gradient) -> 32 bits, for any layout
-  pybind11::object has_aliases;   // (gradient) -> whether another tensor shares its storage
-  pybind11::object can_exchange;  // (gradient, buffer) -> whether they may exchange their memory
+  pybind11::object checksum;     // (gradient) -> 32 bits, for any layout
+  pybind11::object has_aliases;  // (gradient) -> whether another tensor shares its storage
   // (parameter, task) -> whether the CopyTask may wait. It then runs before the script continues.
   pybind11::object defer_copy;
 };

@@ -37,22 +37,24 @@ void GradientCollector::SetView(std::size_t index, py::object view) {
 }
 
 void GradientCollector::OnGradient(std::size_t index) {
-  if (PassesLeft(index) == 0) {
-    callbacks_.on_overrun(index);
-    return;
-  }
+  if (!std::exchange(has_pass_, true)) callbacks_.on_first_pass(index);
+  const bool was_ready = PassesLeft(index) == 0;
+  if (was_ready) callbacks_.on_further_pass(index);
   if (!settings_.on_gradient.is_none()) settings_.on_gradient(index);
   Slot& slot = slots_.at(index);
   const bool is_in_view = slot.view && MoveIntoView(index);
+  if (was_ready) {
+    records_->RecordFurtherPass(index);
+    return;
+  }
   if (settings_.counts_passes) ++slot.passes;
   py::object gradient = GradientOf(records_->parameter(index));
   if (PassesLeft(index) > 0 || gradient.is_none()) {
     records_->RecordIncomplete(index);
-    if (!std::exchange(has_incomplete_, true)) callbacks_.on_pass(false);
     return;
   }
   records_->RecordReady(index, std::move(gradient), is_in_view);
-  if (++ready_ == 1) callbacks_.on_pass(true);
+  if (++ready_ == 1) callbacks_.on_first_ready();
   if (sender_->overlap(index) == Overlap::kNone) return;
   const BucketScope buckets(settings_.uses_buckets);
   if (!sender_->SendFromHook(index)) callbacks_.on_ready(index);
@@ -64,7 +66,7 @@ void GradientCollector::OnGradient(std::size_t index) {
 void GradientCollector::Reset() {
   for (Slot& slot : slots_) slot.passes = 0;
   if (ready_ != 0) last_ready_ = std::exchange(ready_, 0);
-  has_incomplete_ = false;
+  has_pass_ = false;
   sender_->Reset();
   records_->Reset();
 }

@@ -15,10 +15,11 @@
 namespace hora::bindings {
 
 struct CollectorCallbacks {
-  pybind11::object on_pass;     // (is last): the first incomplete or ready gradient since Reset
-  pybind11::object on_ready;    // (index): a gradient overlaps, and Python must submit it
-  pybind11::object on_overrun;  // (index): raises, because a ready gradient got another pass
-  pybind11::object on_foreign;  // (index): only Python can copy a gradient into its view
+  pybind11::object on_first_pass;    // (index): the first hook since Reset has begun
+  pybind11::object on_first_ready;   // (): the first gradient since Reset is ready
+  pybind11::object on_ready;         // (index): a gradient overlaps, and Python must submit it
+  pybind11::object on_further_pass;  // (index): a ready gradient got another pass; may raise
+  pybind11::object on_foreign;       // (index): only Python can copy a gradient into its view
 };
 
 struct CollectorSettings {
@@ -30,7 +31,8 @@ struct CollectorSettings {
 };
 
 // Counts each parameter's backward passes. After the last one, it records the gradient as ready
-// and, if the gradient overlaps, passes it to the sender. All methods require the GIL.
+// and, if the gradient overlaps, passes it to the sender. A further pass sends nothing. All methods
+// require the GIL.
 class GradientCollector {
  public:
   GradientCollector(std::shared_ptr<GradientRecords> records,
@@ -63,7 +65,7 @@ class GradientCollector {
   CollectorSettings settings_;
   std::deque<Slot> slots_;        // a callback may append while a method holds a reference
   std::size_t viewed_bytes_ = 0;  // total size of all views
-  bool has_incomplete_ = false;
+  bool has_pass_ = false;
   std::size_t ready_ = 0;       // the number of ready gradients
   std::size_t last_ready_ = 0;  // the same in the last step that had any
 };

@@ -15,7 +15,7 @@ namespace py = pybind11;
 
 // A block stays in a core's private cache between its copy and its checksum.
 constexpr std::size_t kCopyBlockBytes = 128u << 10;
-// Copying a smaller gradient is faster than deferring the copy, or than exchanging its storage.
+// Copying a smaller gradient is faster than deferring the copy.
 constexpr std::size_t kMinLargeBytes = 64u << 10;
 
 std::uint32_t CopyWithChecksum(std::span<const std::byte> from, std::byte* to) {
@@ -88,16 +88,11 @@ bool GradientCopy::Matches(py::handle gradient, const GradientQueries& queries) 
   return Fits(gradient) && queries.checksum(gradient).cast<std::uint32_t>() == checksum_;
 }
 
-void GradientCopy::Deliver(py::handle gradient, const GradientQueries& queries) {
-  TensorView from;
-  TensorView to;
-  if (!ReadAlike(buffer_, from, gradient, to)) {
-    AliasOf(gradient).attr("copy_")(buffer_);
-  } else if (to.nbytes() >= kMinLargeBytes &&
-             queries.can_exchange(gradient, buffer_).cast<bool>()) {
-    gradient.attr("data") = std::exchange(buffer_, AliasOf(gradient));
-  } else {
+void GradientCopy::Deliver(py::handle gradient) {
+  if (TensorView from, to; ReadAlike(buffer_, from, gradient, to)) {
     std::copy_n(from.data, from.nbytes(), to.data);
+  } else {
+    AliasOf(gradient).attr("copy_")(buffer_);
   }
 }
 

@@ -48,8 +48,9 @@ class GradientCopy {
   std::function<void()> Defer(pybind11::handle parameter, const GradientQueries& queries);
   // Returns true if the gradient has the shape, the dtype and the checksum of the copy.
   bool Matches(pybind11::handle gradient, const GradientQueries& queries);
-  // Gives a dense gradient the values of the copy, which must no longer be in use.
-  void Deliver(pybind11::handle gradient, const GradientQueries& queries);
+  // Gives a dense gradient the values of the copy, which must no longer be in use. The gradient
+  // keeps its memory, because the script may have stored the address.
+  void Deliver(pybind11::handle gradient);
   void Free();
 
  private:

@@ -54,7 +54,14 @@ void GradientRecords::RecordReady(std::size_t index, py::object gradient, bool i
   slot.ready.version = VersionOf(gradient);
   slot.ready.gradient = std::move(gradient);
   slot.is_in_view = is_in_view;
+  slot.further_passes = further_passes_;
   incomplete_.reset();
+}
+
+void GradientRecords::RecordFurtherPass(std::size_t index) {
+  ++further_passes_;
+  Release(index);
+  RecordIncomplete(index);
 }
 
 bool GradientRecords::IsUnmodified(std::size_t index) const {
@@ -72,7 +79,9 @@ bool GradientRecords::IsUnmodified(std::size_t index) const {
 
 std::optional<std::size_t> GradientRecords::FindModified() const {
   for (std::size_t index = 0; index < slots_.size(); ++index) {
-    if (slots_[index].ready.gradient && !IsUnmodified(index)) return index;
+    const Slot& slot = slots_[index];
+    const bool is_recent = slot.ready.gradient && slot.further_passes == further_passes_;
+    if (is_recent && !IsUnmodified(index)) return index;
   }
   if (incomplete_ && ChangeOf(slots_[*incomplete_]) == Change::kModified) return incomplete_;
   return std::nullopt;
@@ -93,10 +102,11 @@ void GradientRecords::Remember() {
   for (Slot& slot : slots_) RememberOne(slot);
 }
 
-std::vector<std::pair<std::size_t, bool>> GradientRecords::Changes() const {
+std::vector<std::pair<std::size_t, bool>> GradientRecords::Changes(
+    std::optional<std::size_t> accumulated) const {
   std::vector<std::pair<std::size_t, bool>> changes;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
-    const Change change = ChangeOf(slots_[index]);
+    const Change change = ChangeOf(slots_[index], index == accumulated ? 1 : 0);
     if (change != Change::kNone) changes.emplace_back(index, change == Change::kReplaced);
   }
   return changes;
@@ -109,12 +119,13 @@ void GradientRecords::RememberOne(Slot& slot) {
   slot.remembered = {py::weakref(py::handle(gradient)), VersionOf(gradient)};
 }
 
-GradientRecords::Change GradientRecords::ChangeOf(const Slot& slot) {
+GradientRecords::Change GradientRecords::ChangeOf(const Slot& slot, long expected_writes) {
   const py::object gradient = GradientOf(slot.parameter);
   const Record& before = slot.remembered;
   if (gradient.is_none()) return before.gradient ? Change::kReplaced : Change::kNone;
   if (!before.gradient || !before.gradient().is(gradient)) return Change::kReplaced;
-  return VersionOf(gradient) == before.version ? Change::kNone : Change::kModified;
+  const long writes = VersionOf(gradient) - before.version;
+  return writes == 0 || writes == expected_writes ? Change::kNone : Change::kModified;
 }
 
 }  // namespace hora::bindings

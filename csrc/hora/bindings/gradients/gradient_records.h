@@ -27,11 +27,14 @@ class GradientRecords {
   void RecordIncomplete(std::size_t index);
   // Records a complete gradient. `is_in_view` means that it is stored in a bucket view.
   void RecordReady(std::size_t index, pybind11::object gradient, bool is_in_view);
+  // Records a pass that follows the last one. The gradient no longer counts as unmodified.
+  void RecordFurtherPass(std::size_t index);
   bool is_in_view(std::size_t index) const { return slots_.at(index).is_in_view; }
   // Returns true if the gradient is ready, and was neither modified nor replaced since.
   bool IsUnmodified(std::size_t index) const;
   // Returns a recorded gradient that was modified or replaced. Of the incomplete sums, it checks
   // only the last: gradients may share a version counter, which a later accumulation increments.
+  // It ignores changes that a further pass has followed, such as the zeroing of the model.
   std::optional<std::size_t> FindModified() const;
   void Release(std::size_t index);  // drops the record of a ready gradient
   void Reset();                     // drops the records of all backward passes
@@ -39,7 +42,8 @@ class GradientRecords {
   // Records the identity and the version of every gradient, without keeping it alive.
   void Remember();
   // Returns (index, is another tensor) for each gradient that has changed since Remember.
-  std::vector<std::pair<std::size_t, bool>> Changes() const;
+  // One modification of the gradient `accumulated`, whose hook is running, does not count.
+  std::vector<std::pair<std::size_t, bool>> Changes(std::optional<std::size_t> accumulated) const;
 
  private:
   enum class Change { kNone, kModified, kReplaced };
@@ -53,14 +57,16 @@ class GradientRecords {
     pybind11::object parameter;
     Record ready;
     bool is_in_view = false;
-    Record remembered;  // holds a weak reference
+    std::size_t further_passes = 0;  // the value of further_passes_ when it became ready
+    Record remembered;               // holds a weak reference
   };
 
   static void RememberOne(Slot& slot);
-  static Change ChangeOf(const Slot& slot);  // since RememberOne
+  static Change ChangeOf(const Slot& slot, long expected_writes = 0);  // since RememberOne
 
   std::deque<Slot> slots_;
   std::optional<std::size_t> incomplete_;  // the last slot with a pass, unless that made it ready
+  std::size_t further_passes_ = 0;         // the calls of RecordFurtherPass
 };
 
 }  // namespace hora::bindings

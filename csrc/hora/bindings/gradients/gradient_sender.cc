@@ -257,7 +257,7 @@ void GradientSender::WriteResult(Slot& slot, py::handle gradient) {
   if (slot.flight.is_clone) {
     AliasOf(gradient).attr("copy_")(slot.flight.operand);
   } else if (slot.flight.overlap == Overlap::kCopy && !IsSparse(gradient)) {
-    slot.copy.Deliver(gradient, queries_);
+    slot.copy.Deliver(gradient);
   }
 }
 

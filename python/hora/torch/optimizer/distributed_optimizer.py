@@ -15,10 +15,10 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 import torch
@@ -57,8 +57,9 @@ from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
 from hora.torch.optimizer.replica_check import ReplicaCheck, verify_same_parameters
+from hora.torch.optimizer.step_arguments import Closure, StepArguments
 from hora.torch.optimizer.strategy import AllReduce, Strategy
-from hora.torch.optimizer.wrapped_optimizer import GuardedParameters, WrappedOptimizer
+from hora.torch.optimizer.wrapped_optimizer import GuardedParameters, WrappedOptimizer, signature_of
 
 __all__ = ["DistributedOptimizer"]
 
@@ -85,12 +86,12 @@ class DistributedOptimizer(WrappedOptimizer):
     parameters under the same names. Parameters that all ranks replace, add or remove in
     ``param_groups`` are tracked from the next step on.
 
-    On CPUs, ``.grad`` is the local gradient and belongs to the script until it is reduced: by
-    ``step()``, or earlier by ``synchronize()``, ``GradScaler`` or iterating over a group's
-    "params". These calls wait for all ranks; reading "lr" never communicates. A gradient is also
-    reduced if the script has assigned it or has frozen its parameter. A change that all ranks make
-    alike to reduced gradients, such as clipping, needs no second reduction. Of optimizers that
-    share a parameter, the one last created or zeroed reduces it.
+    On CPUs, a step applies the average of what ``.grad`` holds on each rank, however it got there:
+    by any number of backward passes, by assignment, or after ``zero_grad()``. ``.grad`` is the
+    local gradient until it is reduced: by ``step()``, or earlier by ``synchronize()``,
+    ``GradScaler`` or iterating over a group's "params". These calls wait for all ranks; reading
+    "lr" never communicates. A change that all ranks make alike to reduced gradients, such as
+    clipping, needs no second reduction.
 
     A parameter that requires grad but has no gradient on this rank contributes zeros, because
     another rank may have used it. As in Horovod, the parameter has a gradient afterwards, so weight
@@ -111,7 +112,7 @@ class DistributedOptimizer(WrappedOptimizer):
             A dict maps regular expressions to a codec or None; the first one found in a parameter's
             name applies. "auto" measures in the first step whether a codec saves time across hosts.
         backward_passes_per_step: Number of backward passes whose gradients are accumulated locally
-            (summed, not averaged) before they are reduced.
+            (summed, not averaged) before they are sent. On CPUs, it affects only the overlap.
         op: Average (default), Sum, Min, Max or Product. Adasum combines the ranks' parameter
             updates instead of their gradients, so each rank has its own optimizer state.
         gradient_predivide_factor: With Average, gradients are divided by this factor before the sum
@@ -130,8 +131,9 @@ class DistributedOptimizer(WrappedOptimizer):
         overlap: True reduces gradients on a background thread during the backward pass; False
             reduces them in ``step`` or ``synchronize``. The default is True between hosts and for
             CUDA parameters. On CPUs, overlap needs a copy of the gradients, and never changes a
-            result. CUDA gradients and bucket views are reduced in place, so the script must call
-            ``synchronize()`` before it accesses them. May differ between ranks.
+            result. With overlap, CUDA gradients and bucket views are reduced in place, so the
+            script must call ``synchronize()`` before it accesses them. Bucket views therefore
+            overlap only with True. May differ between ranks.
         algorithm: The ``Strategy`` that synchronizes the ranks, such as ``ShardedUpdate()``,
             ``LocalSGD(...)`` or a user-defined one. The default is ``AllReduce()``.
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
@@ -269,6 +271,7 @@ class DistributedOptimizer(WrappedOptimizer):
         for name, parameter in zip(names, parameters, strict=True):
             self._reducer.add(name, parameter, sparse_dim)
         self._reducer.group(settings.groups)
+        self._reducer.guard_step(self._inner)
         self._strategy.attach(self._inner, self._reducer, settings)
         if self._is_member:
             self._reducer.claim()
@@ -284,25 +287,64 @@ class DistributedOptimizer(WrappedOptimizer):
         """The number of backward passes that are accumulated before a reduction."""
         return self._settings.passes
 
+    @backward_passes_per_step.setter
+    def backward_passes_per_step(self, passes: int) -> None:
+        self.set_backward_passes_per_step(passes)
+
     @property
     def op(self) -> int:
         """The reduction operator."""
         return self._settings.op
+
+    @op.setter
+    def op(self, op: int) -> None:
+        self._change_settings("op", self._settings._replace(op=resolve_op(op)))
 
     @property
     def gradient_predivide_factor(self) -> float:
         """The factor by which gradients are divided before they are summed."""
         return self._settings.predivide
 
+    @gradient_predivide_factor.setter
+    def gradient_predivide_factor(self, factor: float) -> None:
+        self._change_settings(
+            "gradient_predivide_factor", self._settings._replace(predivide=factor)
+        )
+
     @property
     def sparse_as_dense(self) -> bool:
         """Whether sparse gradients are reduced as dense tensors."""
         return self._settings.sparse_as_dense
 
+    @sparse_as_dense.setter
+    def sparse_as_dense(self, is_dense: bool) -> None:
+        self._change_settings("sparse_as_dense", self._settings._replace(sparse_as_dense=is_dense))
+
     @property
     def process_set(self) -> ProcessSet:
         """The ranks that train together."""
         return self._settings.process_set
+
+    def _change_settings(self, name: str, settings: OptimizerSettings) -> None:
+        """Applies an assignment to an option, which Horovod permits. All ranks must make it."""
+        if settings == self._settings:
+            return
+        if type(self._strategy) is not AllReduce or settings.op == ReduceOp.ADASUM:
+            raise UsageError(
+                f"{name} cannot change with an algorithm other than AllReduce(). Create a new "
+                "DistributedOptimizer"
+            )
+        if self._reducer.pending or self._reducer.is_reduced:
+            raise UsageError(f"{name} cannot change during a step. Assign it after step()")
+        settings.op_options()  # validates them
+        names = self._names()
+        residuals = self._reducer.feedback.state_dict()
+        weight = self._reducer.weight
+        self._build(names, settings, self._strategy_spec, self._reducer.close())
+        self._reducer.assign_names()
+        self._reducer.feedback.load_state_dict(residuals)
+        if weight is not None:
+            self.set_weight(weight)
 
     @property
     def _parameter_names(self) -> dict[torch.Tensor, str]:
@@ -339,23 +381,36 @@ class DistributedOptimizer(WrappedOptimizer):
         if reducer.feedback.find_scaler():
             self._finish_reduction(Place.SCALER)
         elif method and reducer.pending and not re.search("(^|_)lrs?($|_)|learning_rate", method):
-            self._reduce_for_method(method)
+            self._reduce_for_reader()  # the method need not use param_groups
         elif not self._flags.is_guarded and reducer.has_local_gradients():
             self._flags.is_guarded = True
             for group in self._inner.param_groups:
                 group["params"] = GuardedParameters(parameters_in(group), self._before_iteration)
 
-    def _reduce_for_method(self, method: str) -> None:
-        """Reduces for a method of the wrapped class, which need not use ``param_groups``."""
-        are_freed = all(parameter.grad is None for parameter in self._reducer.parameters)
-        self._finish_reduction()
-        if are_freed:
+    def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a method that raises if it computes gradients and frees them unreduced."""
+
+        @wraps(method)
+        def guarded(*args: Any, **kwargs: Any) -> Any:
+            was_pending = self._reducer.pending
+            result = method(*args, **kwargs)
+            if not was_pending:
+                self._check_gradients_exist(name)
+            return result
+
+        return guarded if self._may_reduce() else method
+
+    @eager
+    def _check_gradients_exist(self, method: str) -> None:
+        reducer = self._reducer
+        if reducer.pending and all(parameter.grad is None for parameter in reducer.parameters):
             raise UsageError(
                 f"{method}(): all gradients were freed before their reduction. If "
                 f"{type(self._inner).__name__} applies them during the backward pass, each rank "
                 "trains its own model. Use an ordinary optimizer with step_in_backward=True"
             )
 
+    @eager
     def _may_reduce(self) -> bool:
         """Returns whether a read may reduce gradients. A signal handler or a hook may not."""
         is_interrupted = (
@@ -370,6 +425,11 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @eager
     def _reduce_for_reader(self) -> None:
+        """Reduces for a read by the script. Stall messages recognize this method by its name."""
+        self._reduce_local_gradients()
+
+    @eager
+    def _reduce_local_gradients(self) -> None:
         if self._may_reduce() and self._reducer.has_local_gradients():
             self._finish_reduction()
 
@@ -516,29 +576,31 @@ class DistributedOptimizer(WrappedOptimizer):
                 "that option"
             )
 
-    def add_param_group(self, param_group: dict[str, Any]) -> None:
+    def add_param_group(self, param_group: dict[str, Any], *more: Any, **options: Any) -> Any:
         """Adds a parameter group, named by group and index. Call it on every rank."""
         self._sync_param_groups()
         before = len(parameters_of(self._inner))
-        self._inner.add_param_group(param_group)
+        inner: Any = self._inner
+        result = inner.add_param_group(param_group, *more, **options)
         names = default_names(self._inner)[before:]
         used_names = set(self._reducer.names)
         names = [f"added.{name}" if name in used_names else name for name in names]
         self._add_parameters(names, parameters_of(self._inner)[before:])
+        return result
 
     @eager
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clears the gradients. Raises ``UsageError`` while they are being reduced."""
-        if self._reducer.pending:
-            raise UsageError(
-                "zero_grad() was called after backward() but before step() or synchronize(), while "
-                "the gradients are being reduced over the ranks; call synchronize() first. After "
-                "an exception in backward() or in a closure call synchronize() alone: step() would "
-                "apply gradients that are incomplete. In a GAN, freeze the other network's "
-                "parameters (requires_grad_(False)) during the backward pass"
-            )
+    @signature_of(torch.optim.Optimizer.zero_grad)
+    def zero_grad(self, *args: Any, **kwargs: Any) -> Any:
+        """Calls the wrapped optimizer's ``zero_grad`` with the same arguments.
+
+        Raises:
+            UsageError: The gradients are being reduced in place, as on GPUs.
+        """
+        self._reducer.before_zero_grad()
         self._sync_param_groups()
-        self._reducer.zero_grad(self._inner, set_to_none)
+        result = self._inner.zero_grad(*args, **kwargs)
+        self._reducer.after_zero_grad()
+        return result
 
     def synchronize(self) -> None:
         """Blocks until ``.grad`` holds the gradients reduced over all ranks.
@@ -573,26 +635,23 @@ class DistributedOptimizer(WrappedOptimizer):
         """
         return self._reducer.accumulating_only()
 
-    def step(self, closure: Callable[[], Any] | None = None, *more: Any, **options: Any) -> Any:
+    @signature_of(lambda self, closure=None, *more, **options: None)
+    def step(self, *args: Any, **kwargs: Any) -> Any:
         """Waits for the reduced gradients and returns the result of the wrapped optimizer's step.
 
-        Args:
-            closure: Recomputes the loss. The gradients are reduced and the loss is averaged after
-                each call, so that optimizers such as LBFGS make the same decisions on all ranks.
-            *more: Passed to the wrapped optimizer's ``step``.
-            **options: Passed to the wrapped optimizer's ``step``.
+        The wrapped step gets the same arguments. If there is a ``closure``, the gradients are
+        reduced and the loss is averaged after each call of it, so that optimizers such as LBFGS
+        make the same decisions on all ranks.
         """
+        arguments = StepArguments(args, kwargs)
+        closure = arguments.closure
         if closure is not None:
             self._require_gradients("step(closure)")
-        if more or options:
-            call = f"step({', '.join([*map(repr, more), *options])})"
-            self._require_gradients(call)
-            if self._strategy.updates_parameters:
-                raise UsageError(
-                    f"{call}: {type(self._strategy).__name__} passes no arguments to the wrapped "
-                    "optimizer's step. Remove them, or use AllReduce()"
-                )
-        step = partial(self._step_wrapped, more, options)
+        if (args or kwargs) and (
+            self._strategy.frees_gradients or self._strategy.updates_parameters
+        ):
+            self._reject_arguments(arguments.others())
+        step = partial(self._step_wrapped, arguments)
         if not self._strategy.reduces_gradients:
             self._unscale()  # each rank has its own loss scale
             if closure is None or not self._strategy.takes_gradients:
@@ -603,7 +662,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if closure is None:
             self._reduce_for_step(for_step=self._strategy.updates_parameters and not is_compiling())
             return self._step_with_strategy(step, None)
-        self._reduce_for_reader()  # some optimizers read them before the closure runs
+        self._reduce_local_gradients()  # some optimizers read them before the closure runs
         try:
             if self._strategy.updates_parameters and not self._strategy.calls_closure:
                 loss = torch.enable_grad()(self._run_closure)(closure)
@@ -613,16 +672,19 @@ class DistributedOptimizer(WrappedOptimizer):
         finally:
             self._reducer.start_next_step()
 
+    def _reject_arguments(self, descriptions: list[str]) -> None:
+        if descriptions:
+            call = f"step({', '.join(descriptions)})"
+            self._require_gradients(call)
+            raise UsageError(
+                f"{call}: {type(self._strategy).__name__} passes no arguments to the wrapped "
+                "optimizer's step. Remove them, or use AllReduce()"
+            )
+
     @eager
     def _reduce_for_step(self, *, for_step: bool) -> None:
         already_reduced = self._reducer.phase is Phase.SYNCHRONIZED
-        if not self._flags.step_reduces and self._reducer.pending:
-            raise UsageError(
-                "step() inside skip_synchronize(), but the gradients are still being reduced: call "
-                "optimizer.synchronize() first"
-            )
         self._finish_reduction(Place.STEP, for_step=for_step)
-        self._reducer.check_overrun()
         if already_reduced and self._flags.step_reduces:
             warn(
                 "optimizer.step() called without optimizer.skip_synchronize() context after "
@@ -631,10 +693,8 @@ class DistributedOptimizer(WrappedOptimizer):
             )
         self._reducer.start_next_step()
 
-    def _step_wrapped(
-        self, more: tuple[Any, ...], options: dict[str, Any], closure: Callable[[], Any] | None
-    ) -> Any:
-        args = () if closure is None and not more else (closure, *more)
+    def _step_wrapped(self, arguments: StepArguments, closure: Closure | None) -> Any:
+        args, options = arguments.with_closure(closure)
         if (overflow := self._attributes.get("found_inf")) is None:
             return self._inner.step(*args, **options)
         if not (self._strategy.reduces_gradients and self._is_fused_on_gpu()):
@@ -650,7 +710,6 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.start_next_step()
         loss = closure()
         self._finish_reduction(Place.STEP, for_step=not is_compiling())
-        self._reducer.check_overrun()
         if not self._is_member:
             return loss
         return averaged_loss(loss, self._reducer.weight, self.process_set)
@@ -679,15 +738,15 @@ class DistributedOptimizer(WrappedOptimizer):
             should_step = self._strategy.before_step()
         finally:
             self._finish_reduction()  # waits for the reductions that the strategy started
-        self._reducer.check_overrun()
         self._reducer.start_next_step()
         return should_step
 
     def set_weight(self, weight: float) -> None:
         """Sets this rank's weight wᵢ in the average Σ wᵢgᵢ / Σ wᵢ, until the next call.
 
-        Call it on every rank, before the last backward pass of a step. If a weight is negative or
-        not finite, or all weights are 0, ``step()`` raises ``UsageError`` on all ranks.
+        Call it on every rank, before the last backward pass of a step. A later call costs the
+        overlap on CPUs, and raises ``UsageError`` on GPUs. If a weight is negative or not finite,
+        or all weights are 0, ``step()`` raises ``UsageError`` on all ranks.
 
         Args:
             weight: The number of samples or tokens behind this rank's gradient; 0 if it has none.
@@ -718,7 +777,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.set_passes(checked_passes(passes))
         self._settings = self._settings._replace(passes=passes)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Returns the wrapped optimizer's ``state_dict`` with up to two additional keys.
 
         "hvd" holds the strategy's state, and "hvd_errors" this rank's error-feedback residuals.
@@ -726,17 +785,22 @@ class DistributedOptimizer(WrappedOptimizer):
         self._sync_param_groups()
         feedback = self._reducer.feedback
         more = {"hvd": self._strategy.state_dict(), "hvd_errors": feedback.state_dict()}
-        return self._inner.state_dict() | {name: state for name, state in more.items() if state}
+        more = {name: state for name, state in more.items() if state}
+        wrapped = self._inner.state_dict(*args, **kwargs)
+        return wrapped | more if more else wrapped
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: dict[str, Any], *more: Any, **options: Any) -> Any:
         """Loads the state of the wrapped optimizer, the strategy and the error feedback."""
         self._sync_param_groups()
-        self._inner.load_state_dict(state_dict)
-        if "hvd" in state_dict:
-            self._strategy.load_state_dict(state_dict["hvd"])
+        inner: Any = self._inner
+        result = inner.load_state_dict(state_dict, *more, **options)
+        own = state_dict if isinstance(state_dict, Mapping) else {}  # a class may use any type
+        if "hvd" in own:
+            self._strategy.load_state_dict(own["hvd"])
         elif self._strategy_has_state():
             self._strategy.begin_anew(self._strategy_spec, self._settings)
-        self._reducer.feedback.load_state_dict(state_dict.get("hvd_errors", {}))
+        self._reducer.load_residuals(own.get("hvd_errors", {}))
+        return result
 
     def _strategy_has_state(self) -> bool:
         try:

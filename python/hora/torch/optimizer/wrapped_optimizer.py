@@ -11,7 +11,7 @@ import inspect
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import torch
 
@@ -25,6 +25,22 @@ _GRAD_SCALER_ATTRIBUTES = frozenset({"found_inf", "grad_scale"})
 # The methods that GuardedParameters forwards.
 _READS = "__iter__ __reversed__ __getitem__ __add__ copy"
 _OTHERS = "__len__ __setitem__ __delitem__ __iadd__ append extend insert pop remove clear sort"
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+def signature_of(prototype: Callable[..., Any]) -> Callable[[_Function], _Function]:
+    """Returns a decorator for a method that forwards ``*args`` and ``**kwargs``.
+
+    ``inspect.signature`` then reports the parameters of ``prototype``. Libraries such as Accelerate
+    read them to decide what they may pass.
+    """
+
+    def decorate(method: _Function) -> _Function:
+        method.__signature__ = inspect.signature(prototype)  # type: ignore[attr-defined]
+        return method
+
+    return decorate
 
 
 class WrappedOptimizer(torch.optim.Optimizer):
@@ -108,12 +124,17 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def _guard_gradients(self, method: str = "") -> None:
         """Lets a subclass act before a caller gets the groups or a method of the wrapped class."""
 
+    def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Lets a subclass wrap a public method that the wrapped class adds."""
+        return method
+
     def __getattr__(self, name: str) -> Any:
         if name in ("_inner", "_reducer") or name.startswith("__"):
             raise AttributeError(name)  # not built yet, as during unpickling
         value = getattr(self._inner, name)
         if callable(value) and not name.startswith("_"):
             self._guard_gradients(name)  # for example, first_step() of SAM
+            return self._guard_method(name, value) if inspect.ismethod(value) else value
         return value
 
     def __setattr__(self, name: str, value: Any) -> None:

@@ -110,7 +110,17 @@ def test_change_in_every_step_stops_the_overlap_with_one_notice(ranks):
     assert counts == ([(4, 1)] * 5 + [(0, 4)] * 7,) * 3
     (notice,) = "".join(printed).splitlines()
     assert "'group0.param2'" in notice
+    assert "backward_passes_per_step" in notice and "no_sync()" in notice
     assert "To regain the overlap, change gradients after optimizer.synchronize()" in notice
+
+
+def test_bucket_views_keep_the_local_gradients_by_default(ranks):
+    assert ranks.call(on_rank.read_bucket_views) == [(0, rank + 1) for rank in range(3)]
+
+
+@pytest.mark.parametrize("kind", ["plain", "Int8"])
+def test_restore_with_weights_and_an_idle_rank(ranks, kind):
+    assert ranks.call(on_rank.restore_with_an_idle_rank, kind) == pytest.approx([-2] * 3, rel=0.01)
 
 
 def test_user_defined_compressor_runs_once_per_gradient(ranks):

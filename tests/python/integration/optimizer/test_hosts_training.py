@@ -43,3 +43,22 @@ def test_all_ranks_end_with_identical_correct_weights(four, tmp_path, hosts, bac
     code, out, err = four.run("h1", launcher, DEADLINE_S)
     assert code == 0, out + err
     check_training(tmp_path, sum(int(host.split(":")[1]) for host in hosts.split(",")), *backends)
+
+
+def test_gan_on_four_hosts_ends_with_the_weights_of_one_process(four, tmp_path):
+    import torch
+    from sklearn.datasets import load_digits
+
+    images = torch.from_numpy(load_digits().data[: 28 * 64] / 16)
+    torch.save(images, tmp_path / "digits.pt")
+    script = [forked_python(), str(Path(__file__).with_name("digits_gan.py")), str(tmp_path)]
+    launcher = four.horarun("-H", "h1:1,h2:1,h3:1,h4:1", "-x", "OMP_NUM_THREADS=1", "--", *script)
+    for command in ([*launcher, "hora"], [*script, "plain"]):
+        code, out, err = four.run("h1", command, DEADLINE_S)
+        assert code == 0, out + err
+        assert "Warning" not in out + err
+    expected, samples = torch.load(tmp_path / "plain.pt")
+    for rank in range(4):
+        torch.testing.assert_close(torch.load(tmp_path / f"{rank}.pt")[0], expected)
+    # An untrained generator's pixels are about 0.5, which is 0.3 from the mean image.
+    assert (samples.mean(0) - images.mean(0)).abs().mean() < 0.15

@@ -109,9 +109,9 @@ def test_optimizer_that_applies_local_gradients_is_rejected(hvd, overlap):
 
     model = small_model()
     optimizer = hvd.DistributedOptimizer(Fused(model.parameters()), overlap=overlap)
-    optimizer.fused_backward(small_loss(model))
     with pytest.raises(UsageError, match="all gradients were freed before their reduction"):
         optimizer.fused_backward(small_loss(model))
+    optimizer.synchronize()
 
 
 @pytest.mark.parametrize("overlap", [False, True])
@@ -170,30 +170,6 @@ def test_script_may_make_a_sparse_gradient_dense(hvd, groups):
         step(0, has_data=True)
     step(1, has_data=hvd.rank() == 0)
     assert table.weight.flatten().tolist() == [-hvd.size(), -1]
-
-
-@on_cpu
-@pytest.mark.parametrize("keep", [torch.Tensor.untyped_storage, torch.from_dlpack, torch.detach])
-def test_gradient_keeps_memory_that_the_script_refers_to(hvd, keep):
-    model = nn.ParameterList([torch.zeros(1 << 15)])
-    optimizer = wrapped(hvd, model)
-    model[0].sum().backward()
-    kept = keep(model[0].grad)
-    optimizer.step()
-    assert kept.data_ptr() == model[0].grad.data_ptr()
-
-
-def test_step_rejects_an_extra_pass_in_a_closure(hvd):
-    model = small_model()
-    optimizer = wrapped(hvd, model, overlap=False)
-
-    def closure():
-        small_loss(model).backward()
-        with pytest.raises(UsageError, match="more than backward_passes_per_step"):
-            small_loss(model).backward()
-
-    with pytest.raises(UsageError, match="beyond backward_passes_per_step"):
-        optimizer.step(closure)
 
 
 def test_rebinding_data_does_not_disturb_the_view(hvd):
@@ -273,14 +249,15 @@ def test_script_may_reallocate_the_storage_of_a_large_gradient(hvd, in_hook):
 
 
 @on_cpu
-def test_large_gradient_and_its_buffer_take_turns(hvd):
+def test_gradient_that_survives_a_step_keeps_its_address(hvd):
     weight = nn.Parameter(torch.zeros(1 << 15))
     optimizer = wrapped(hvd, nn.ParameterList([weight]), op=hvd.Sum)
-    addresses = []
+    addresses = set()
     for _ in range(4):
         optimizer.zero_grad(set_to_none=False)
         weight.sum().backward()
+        addresses.add(weight.grad.data_ptr())
         optimizer.step()
-        addresses.append(weight.grad.data_ptr())
-    assert addresses[0] == addresses[2] != addresses[1] == addresses[3]
+        addresses.add(weight.grad.data_ptr())
+    assert len(addresses) == 1
     assert weight.unique().tolist() == [-4 * hvd.size()]

@@ -425,7 +425,6 @@ def test_num_groups_is_deprecated(engine, hvd, model):
         (1.5, "groups=1.5 must be a positive integer or a list"),
         ([1], "a positive integer or a list"),
         ([[1]], r"groups\[0\] holds a int"),
-        ([[torch.ones(3)]], r"groups\[0\] holds a tensor of shape \(3,\)"),
     ],
 )
 def test_invalid_groups_are_rejected(hvd, model, groups, message):
@@ -526,12 +525,13 @@ def test_a_step_after_no_sync_reduces(engine, hvd, model):
     optimizer.step()
 
 
-def test_extra_backward_pass_raises_inside_no_sync(engine, hvd, model):
-    optimizer = wrapped(hvd, model)
+def test_further_pass_in_place_raises_inside_no_sync(engine, hvd, model):
+    optimizer = wrapped(hvd, model, gradient_as_bucket_view=True)
     small_loss(model).backward()
     with optimizer.no_sync(), pytest.raises(UsageError, match="more than backward_passes"):
         small_loss(model).backward()
-    optimizer.synchronize()
+    with pytest.raises(UsageError, match="was changed between"):
+        optimizer.synchronize()
 
 
 @pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")

@@ -282,34 +282,22 @@ def test_bfloat16_gradients_are_averaged(hvd):
     assert weight.tolist() == [-(hvd.size() + 1) / 2] * 4
 
 
-@pytest.mark.parametrize("overlap", [False, True])
-def test_extra_backward_pass_raises_and_training_recovers(hvd, overlap):
-    model, optimizer = distributed(hvd, overlap=overlap)
-    inputs, _ = next(batches(hvd.rank(), hvd.size()))
-    model(inputs).sum().backward()
-    with pytest.raises(
-        UsageError, match=r"'\d\.(bias|weight)'.*more than backward_passes_per_step=1"
-    ):
-        model(inputs).sum().backward()
-    optimizer.synchronize()
-    with pytest.raises(UsageError, match="beyond backward_passes_per_step=1"):
-        optimizer.step()  # the second pass modified gradients in flight
-    optimizer.zero_grad()
-    train(model, optimizer, list(batches(hvd.rank(), hvd.size()))[:2])
-
-
 @pytest.mark.ranks(2)
-def test_step_rejects_an_extra_pass_that_was_added_after_the_reduction(hvd):
+def test_further_pass_through_a_reduction_in_place_raises(hvd):
     weight = nn.Parameter(torch.zeros(4))
     sgd = torch.optim.SGD([weight], lr=1)
     optimizer = hvd.DistributedOptimizer(sgd, overlap=True, gradient_as_bucket_view=True)
     (weight.sum() * hvd.rank()).backward()
     wait_until(lambda: weight.grad[-1].item() == (hvd.size() - 1) / 2, "the reduced gradient")
-    with pytest.raises(UsageError, match="more than backward_passes_per_step=1"):
-        (weight.sum() * hvd.rank()).backward()
-    optimizer.synchronize()
-    with pytest.raises(UsageError, match="beyond backward_passes_per_step=1"):
-        optimizer.step()  # the ranks' gradients differ, and averaging them again does not help
+    if hvd.rank() == 1:
+        with pytest.raises(UsageError, match=r"backward_passes_per_step=1 .* overlap=False"):
+            weight.sum().backward()
+    with pytest.raises(UsageError, match=r"was changed between .* overlap=False"):
+        optimizer.step()
+    optimizer.zero_grad()
+    weight.sum().backward()
+    optimizer.step()
+    assert weight.tolist() == [-1] * 4
 
 
 # --- The wrapper, with the same gradients on every rank ---
@@ -471,8 +459,6 @@ def test_gradients_are_reduced_after_the_last_backward_pass(engine, hvd, model):
     optimizer.set_backward_passes_per_step(1)
     small_loss(model).backward()
     assert len(engine.calls) == 4
-    with pytest.raises(UsageError, match="cannot change"):
-        optimizer.set_backward_passes_per_step(3)
     optimizer.step()
 
 
@@ -490,9 +476,12 @@ def test_invalid_predivide_factor_is_rejected(hvd, model, factor):
         wrapped(hvd, model, gradient_predivide_factor=factor)
 
 
-def test_zero_grad_raises_while_gradients_are_in_flight(engine, model, optimizer):
+def test_zero_grad_raises_while_gradients_are_reduced_in_place(engine, hvd, model):
+    optimizer = wrapped(hvd, model, gradient_as_bucket_view=True)
     small_loss(model).backward()
-    with pytest.raises(UsageError, match=r"zero_grad.*before step.*call synchronize\(\) alone"):
+    with pytest.raises(
+        UsageError, match=r"zero_grad.*before step.*synchronize\(\) first.*overlap=False"
+    ):
         optimizer.zero_grad()
     optimizer.synchronize()
     optimizer.zero_grad(set_to_none=False)
@@ -528,12 +517,6 @@ def test_step_after_synchronize_reduces_once(engine, hvd, model, optimizer):
             small_loss(model).backward()
             optimizer.step()
     assert len(engine.calls) == 12
-
-
-def test_skip_synchronize_requires_synchronize(engine, model, optimizer):
-    small_loss(model).backward()
-    with optimizer.skip_synchronize(), pytest.raises(UsageError, match=r"call .*synchronize\(\)"):
-        optimizer.step()
 
 
 @pytest.mark.parametrize(
@@ -725,7 +708,8 @@ def test_peer_failure_leaves_nothing_pending(engine, hvd, model, options):
     optimizer = wrapped(hvd, model, **options)
 
     def step():
-        optimizer.zero_grad()  # raises while a gradient is pending
+        assert not optimizer._reducer.pending
+        optimizer.zero_grad()
         small_loss(model).backward()
         optimizer.step()
 

@@ -313,9 +313,9 @@ def test_sharpness_aware_minimization_matches_one_process(hvd, with_closure):
 # --- errors that name the cause ---
 
 
-def test_error_names_a_second_optimizer(hvd):
+def test_error_names_a_second_optimizer_that_sums(hvd):
     model = network()
-    first, second = wrapped(hvd, model), wrapped(hvd, model)
+    first, second = (wrapped(hvd, model, op=hvd.Sum) for _ in range(2))
     loss_of(model, hvd).backward()
     with pytest.raises(UsageError, match="belongs to two distributed optimizers"):
         first.step()
@@ -324,12 +324,13 @@ def test_error_names_a_second_optimizer(hvd):
 
 def test_error_names_reentrant_checkpointing(hvd):
     layer = nn.Linear(4, 4)
-    optimizer = wrapped(hvd, layer)
+    optimizer = wrapped(hvd, layer, overlap=True, gradient_as_bucket_view=True)
     inputs = torch.ones(2, 4, requires_grad=True)
     hidden = checkpoint(layer, inputs, use_reentrant=True)
     with pytest.raises(UsageError, match="pass use_reentrant=False"):
         checkpoint(layer, hidden, use_reentrant=True).sum().backward()
-    optimizer.synchronize()
+    with pytest.raises(UsageError, match="was changed between"):
+        optimizer.synchronize()
 
 
 def test_error_names_a_hook_registered_late(hvd):

@@ -214,14 +214,15 @@ def test_a_rank_without_a_weight_is_an_error_on_all(hvd):
     assert weight.tolist() == [-1.0, -1.0]
 
 
-def test_set_weight_is_rejected_with_sum_or_after_backward(hvd):
+def test_set_weight_is_rejected_with_sum_or_during_a_reduction_in_place(hvd):
     weight = nn.Parameter(torch.zeros(2))
     summing = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), op=hvd.Sum)
     with pytest.raises(UsageError, match="requires op=Average"):
         summing.set_weight(2)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
+    sgd = torch.optim.SGD([weight], lr=1.0)
+    optimizer = hvd.DistributedOptimizer(sgd, overlap=True, gradient_as_bucket_view=True)
     weight.sum().backward()
-    with pytest.raises(UsageError, match="must be called before the backward pass"):
+    with pytest.raises(UsageError, match=r"set_weight\(\) was called after backward"):
         optimizer.set_weight(2)
     optimizer.step()
 

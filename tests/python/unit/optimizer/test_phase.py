@@ -8,18 +8,15 @@ from hora.torch.optimizer.reducer.phase import Event, Phase, StepPhase
 # Each phase is abbreviated to four letters. A dot means that the phase continues.
 HEADER, *ROWS = map(
     str.split,
-    """event             IDLE ZERO ACCU READ OVER REDU SYNC CORR
-    PASS                 ACCU ACCU .    .    .    ACCU ACCU ACCU
-    LAST_PASS            READ READ READ .    .    READ READ READ
-    EXTRA_PASS           OVER OVER OVER OVER .    OVER OVER OVER
-    REDUCTION            REDU REDU REDU REDU REDU .    .    REDU
-    CORRUPTED_REDUCTION  CORR CORR CORR CORR CORR CORR CORR .
-    SYNCHRONIZE          .    .    .    .    .    SYNC .    .
-    STEP                 .    .    .    .    .    IDLE IDLE IDLE
-    SET_TO_NONE          .    IDLE IDLE .    .    .    .    .
-    ZERO_IN_PLACE        ZERO .    ZERO .    .    .    .    .
-    FAILURE              .    .    .    ACCU ACCU .    .    .
-    DISCARD              .    IDLE IDLE IDLE IDLE IDLE IDLE IDLE""".splitlines(),
+    """event     IDLE ZERO ACCU READ REDU SYNC
+    PASS         ACCU ACCU .    .    ACCU ACCU
+    LAST_PASS    READ READ READ .    READ READ
+    REDUCTION    REDU REDU REDU REDU .    .
+    SYNCHRONIZE  .    .    .    .    SYNC .
+    STEP         .    .    .    .    IDLE IDLE
+    ZERO_GRAD    ZERO .    ZERO ZERO .    .
+    FAILURE      .    .    .    ACCU .    .
+    DISCARD      .    IDLE IDLE IDLE IDLE IDLE""".splitlines(),
 )
 TABLE = {row[0]: dict(zip(HEADER, row, strict=True)) for row in ROWS}
 
@@ -35,6 +32,6 @@ def test_event_leads_to_the_phase_in_the_table(event):
 
 @pytest.mark.parametrize("skips_synchronize", [False, True])
 def test_idle_rank_is_due_unless_it_skips_synchronize(skips_synchronize):
-    local = {Phase.ACCUMULATING, Phase.READY, Phase.OVERRUN}
+    local = {Phase.ACCUMULATING, Phase.READY}
     due = {phase for phase in Phase if StepPhase(phase).is_due(skips_synchronize)}
     assert due == (local if skips_synchronize else local | {Phase.IDLE, Phase.ZEROED})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import torch
-from hora.errors import UsageError
 from small_model import small_loss, small_model, wrapped
 
 
@@ -39,15 +38,12 @@ def test_without_overlap_gradients_are_submitted_in_step(engine, hvd, model, gro
     assert len(engine.calls) == 2 * (groups or 4)
 
 
-def test_misuse_is_detected_without_overlap(engine, model, deferred):
+def test_further_and_discarded_passes_cost_nothing_without_overlap(engine, model, deferred):
     small_loss(model).backward()
-    with pytest.raises(UsageError, match=r"zero_grad.*before step"):
-        deferred.zero_grad()
-    with pytest.raises(UsageError, match="more than backward_passes_per_step"):
-        small_loss(model).backward()
-    deferred.synchronize()
-    with pytest.raises(UsageError, match="beyond backward_passes_per_step"):
-        deferred.step()
+    deferred.zero_grad()
+    small_loss(model).backward()
+    small_loss(model).backward()
+    deferred.step()
     deferred.zero_grad()
     small_loss(model).backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)

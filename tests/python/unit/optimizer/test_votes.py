@@ -60,7 +60,7 @@ def test_each_bit_of_a_checksum_counts():
     [
         (DUE, DUE, "REDUCE", "REDUCE"),
         (DUE, modified(1), "REDUCE", "REDUCE"),
-        (DUE, DUE._replace(is_overrun=True, is_irregular=True), "REDUCE", "REDUCE"),
+        (DUE, DUE._replace(is_kept=True, is_irregular=True), "REDUCE", "REDUCE"),
         (DUE, STALE, "REPEAT", "REPEAT"),
         (unchanged(1), STALE, "REPEAT", "REPEAT"),
         (STALE, INVALID, "RAISE_INVALID", "RAISE_INVALID"),
@@ -89,4 +89,6 @@ def test_parameter_votes_combine_although_the_ranks_have_different_indices():
         {0, 2},
         set(),
         {2},
+        set(),
+        set(),
     )

@@ -108,12 +108,6 @@ class ErrorFeedback:
         if self._replacement is not None:
             replacement, self._replacement = self._replacement, None
             self.load_state_dict(replacement)
-            self._track_scale()  # this step's rescale() has run before the state was loaded
-
-    @property
-    def is_replaced(self) -> bool:
-        """Whether a state was loaded after ``save``, so that all saved operations are stale."""
-        return self._replacement is not None
 
     def average(self) -> None:
         """Averages the residuals over the ranks, which preserves their sum. Collective.

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from sys import getrefcount
 from zlib import crc32
 
 import torch
 
 from hora import _core
 from hora.torch.operations.checksums import checksum
-from hora.torch.operations.tensors import has_aliases, is_movable
+from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 
 
 def make_sender(records: _core.GradientRecords, options: _core.Options) -> _core.GradientSender:
     """Returns a sender that uses the functions of this module."""
-    return _core.GradientSender(
-        records, options, _memory_checksum, has_aliases, _can_exchange, _defer_copy
-    )
+    return _core.GradientSender(records, options, _memory_checksum, has_aliases, _defer_copy)
 
 
 def gradient_checksum(gradient: torch.Tensor) -> int:
@@ -27,6 +24,13 @@ def gradient_checksum(gradient: torch.Tensor) -> int:
         return (checksum(gradient.indices()) + checksum(gradient.values())) % (1 << 32)
     with torch._C.DisableTorchFunctionSubclass():
         return checksum(gradient.detach().resolve_conj().resolve_neg())
+
+
+def is_cleared(gradient: torch.Tensor | None) -> bool:
+    """Returns whether a gradient is missing or zero. Reads it, and thus waits for a GPU."""
+    if gradient is None:
+        return True
+    return not (gradient.coalesce().values() if gradient.is_sparse else gradient).any()
 
 
 def can_copy(gradient: torch.Tensor | None) -> bool:
@@ -42,17 +46,6 @@ def _memory_checksum(gradient: torch.Tensor) -> int:
         return (checksum(gradient._indices()) + checksum(gradient._values())) % (1 << 32)
     order = sorted(range(gradient.dim()), key=gradient.stride, reverse=True)
     return crc32(bytes(order), gradient_checksum(gradient.permute(order)))
-
-
-def _can_exchange(gradient: torch.Tensor, buffer: torch.Tensor) -> bool:
-    """Returns whether the script could not tell if the gradient got the memory of the buffer."""
-    fills_storage = gradient.untyped_storage().nbytes() == gradient.nbytes
-    # The parameter and the Python object hold the tensor. A DLPack export would be a third owner.
-    owners: int = gradient._use_count()  # type: ignore[attr-defined]
-    is_private = owners <= 2 and is_movable(gradient)
-    # The script may also hold the storage object. It cannot hold that of the buffer.
-    is_private &= getrefcount(gradient.untyped_storage()) == getrefcount(buffer.untyped_storage())
-    return fills_storage and is_private and gradient.stride() == buffer.stride()
 
 
 def _defer_copy(parameter: torch.Tensor, task: _core.CopyTask) -> bool:

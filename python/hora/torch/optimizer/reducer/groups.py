@@ -28,7 +28,8 @@ def group_indices(groups: Groups, parameters: list[torch.Tensor]) -> list[list[i
     """Returns the groups of two or more parameters, as indices into ``parameters``.
 
     An integer splits the parameters that require grad into that many consecutive groups, whose
-    sizes differ by at most one. With lists, unlisted parameters are reduced separately.
+    sizes differ by at most one. With lists, unlisted parameters are reduced separately, and
+    parameters that the optimizer lacks are ignored, as in Horovod.
     """
     if groups is None:
         return []
@@ -51,10 +52,7 @@ def group_indices(groups: Groups, parameters: list[torch.Tensor]) -> list[list[i
                 )
             index = position.get(id(member))
             if index is None:
-                raise UsageError(
-                    f"groups[{number}] holds a tensor of shape {tuple(member.shape)} that is not "
-                    "a parameter of the optimizer"
-                )
+                continue
             if index in seen:
                 raise UsageError(
                     f"a parameter of shape {tuple(member.shape)} is in groups twice; it can only "

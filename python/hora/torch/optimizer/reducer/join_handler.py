@@ -37,7 +37,7 @@ class JoinHandler:
             while handler._votes:
                 with suppress(HoraError):  # without overlap, there would be no such error
                     handler._votes.pop().wait()
-            handler._reductions.discard_after_join()
+            handler._reductions.discard_copies()
 
     @classmethod
     def _of(cls, process_set: int) -> Iterator[JoinHandler]:

@@ -25,13 +25,19 @@ class OverlapPolicy:
     """
 
     def __init__(
-        self, requested: bool | None, encoding: GradientEncoding, *, is_in_place: bool
+        self,
+        requested: bool | None,
+        encoding: GradientEncoding,
+        *,
+        has_views: bool,
+        has_listener: bool,
     ) -> None:
-        """``is_in_place`` means that CPU gradients are reduced in place, like those on a GPU."""
+        """With views or a listener, CPU gradients are reduced in place, like those on a GPU."""
         self.requested = requested
-        self.is_enabled = False
+        self.is_enabled = has_listener
         self._encoding = encoding
-        self._is_in_place = is_in_place
+        self._has_listener = has_listener
+        self._is_in_place = has_views or has_listener
         self._repetitions = 0
 
     def update(self, states: Sequence[ParameterState]) -> None:
@@ -53,8 +59,10 @@ class OverlapPolicy:
         """Returns what the parameter's hook sends."""
         if not self.is_enabled:
             return _core.Overlap.NONE
-        if self.is_in_place(state):
+        if self._has_listener or state.parameter.is_cuda:
             return _core.Overlap.IN_PLACE
+        if self._is_in_place:  # this takes the local gradient from the script, so it is no default
+            return _core.Overlap.IN_PLACE if self.requested else _core.Overlap.NONE
         return _core.Overlap.COPY if self.may_send_copies else _core.Overlap.NONE
 
     @property
@@ -79,9 +87,11 @@ class OverlapPolicy:
         if self._encoding.process_set.rank() == 0 and not is_quiet:
             sys.stderr.write(
                 "hora: DistributedOptimizer no longer sends gradients during the backward pass, "
-                f"because the script has changed them after they were sent in {MAX_REPETITIONS} "
-                f"consecutive steps, last that of '{name}'. The results stay the same. To regain "
-                "the overlap, change gradients after optimizer.synchronize(), or in a hook from "
-                "parameter.register_hook(). Pass overlap=False to hide this notice\n"
+                f"because they have changed after they were sent in {MAX_REPETITIONS} consecutive "
+                f"steps, last that of '{name}'. The results stay the same. To regain the overlap, "
+                "change gradients after optimizer.synchronize(), or in a hook from "
+                "parameter.register_hook(). If a step follows several backward passes, set "
+                "backward_passes_per_step, or put all but the last into optimizer.no_sync(). Pass "
+                "overlap=False to hide this notice\n"
             )
         return True

@@ -58,6 +58,14 @@ class ParameterState:
         self.sparse_dim = gradient.sparse_dim() if gradient.is_sparse else 0
         return gradient
 
+    def set_sparse_result(self, result: torch.Tensor) -> None:
+        """Gives a sparse gradient its reduced rows. It stays the same tensor, as in Horovod."""
+        gradient = self.parameter.grad
+        if gradient is not None and gradient.is_sparse:
+            gradient.data = result
+        else:
+            self.parameter.grad = result
+
     def move_into_view(self) -> None:
         """Moves a dense CPU gradient with any strides into ``view``. Ignores other gradients."""
         gradient, view = self.parameter.grad, self.view

@@ -16,32 +16,42 @@ from hora.torch.optimizer.reducer.access_watch import AccessWatch
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.join_handler import JoinHandler
+from hora.torch.optimizer.reducer.kept_results import KeptResults
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.phase import (
     IDLE_PHASES,
-    PENDING_PHASES,
+    LOCAL_PHASES,
     REDUCED_PHASES,
     Event,
     Phase,
     StepPhase,
 )
 from hora.torch.optimizer.reducer.reductions import Reductions
+from hora.torch.optimizer.reducer.step_guard import StepGuard
 from hora.torch.optimizer.reducer.tracked_parameters import (
     HookSettings,
     TrackedParameters,
     weak_callback,
 )
 from hora.torch.optimizer.reducer.usage_errors import (
-    corrupted_gradient_error,
+    discarded_result_error,
     diverged_gradients_error,
-    extra_backward_error,
+    further_pass_error,
+    in_flight_error,
     modified_bucket_error,
     modified_gradient_error,
 )
 from hora.torch.optimizer.reducer.usage_warnings import UsageWarnings
 from hora.torch.optimizer.reducer.voter import Voter
-from hora.torch.optimizer.reducer.votes import Decision, Place, Vote, decide
+from hora.torch.optimizer.reducer.votes import (
+    WHOLE_STEP,
+    Decision,
+    ParameterVote,
+    Place,
+    Vote,
+    decide,
+)
 
 # Receives the name and parameter of a ready gradient, on one of autograd's threads.
 Listener = Callable[[str, torch.Tensor], None]
@@ -58,7 +68,10 @@ class GradientReducer:
     """Reduces the gradients of one optimizer, and tracks the phase of its step.
 
     A gradient is ready after autograd has accumulated it ``passes`` times, and its hook may then
-    start its reduction. In ``agree``, the ranks vote on what to reduce. ``finish`` starts the
+    start its reduction. Any later change, such as a further pass, makes a copy in flight stale, and
+    is rejected for a reduction in place.
+
+    In ``agree``, the ranks vote on what to reduce. ``finish`` starts the
     remaining reductions, and delivers all results. Hooks run on autograd's threads and other
     methods on the caller's thread; backward passes of one model must not overlap. Destroying the
     reducer removes the hooks. An inactive reducer has no hooks and reduces nothing.
@@ -88,16 +101,19 @@ class GradientReducer:
         self._listener = None if listener is None else weak_callback(listener)
         self._custom = None if custom is None else weak_callback(custom)
         self._step = StepPhase()
-        self._overlap = OverlapPolicy(overlaps, encoding, is_in_place=has_views or bool(listener))
-        self._overlap.is_enabled = listener is not None
+        self._overlap = OverlapPolicy(
+            overlaps, encoding, has_views=has_views, has_listener=listener is not None
+        )
         settings = HookSettings(
             is_active=active,
             passes=passes,
             counts_passes=custom is None,
             uses_buckets=listener is None,
             has_views=has_views and active,
+            on_first_pass=weak_callback(self._on_first_pass),
             on_ready=weak_callback(self._on_ready),
-            on_overrun=weak_callback(self._on_overrun),
+            on_further_pass=weak_callback(self._on_further_pass),
+            on_suspend=weak_callback(self._on_suspend),
         )
         self._tracked = TrackedParameters(encoding, self._step, self._overlap, settings)
         self.matches = self._tracked.records.holds
@@ -106,13 +122,16 @@ class GradientReducer:
         self._reductions = Reductions(
             self._tracked, encoding, self.feedback, keeps_layouts=listener is None
         )
-        self._voter = Voter(self._tracked, self._reductions, self._overlap, encoding.op_options)
+        self._results = KeptResults(self._tracked, self._step)
+        self._voter = Voter(
+            self._tracked, self._reductions, self._overlap, self._results, encoding.op_options
+        )
         self._joins = JoinHandler(encoding.op_options.process_set, self._voter, self._reductions)
         self._vote = _BEFORE_FIRST_VOTE  # the last combined vote
         self.arrived = True
         self._warnings = UsageWarnings(self._tracked, encoding.is_average)
         self._reads = AccessWatch()
-        self._overrun_owner = _OTHER_RANK  # for the error in the phase CORRUPTED
+        self._step_guard: StepGuard | None = None
 
     # --- parameters ------------------------------------------------------------------------------
 
@@ -212,6 +231,7 @@ class GradientReducer:
         self.assign_names()
         self._reductions.discard_copies()  # the successor reuses their names
         self._tracked.close()
+        self._set_step_guard(False)
         return self.prefix
 
     # --- settings --------------------------------------------------------------------------------
@@ -252,9 +272,10 @@ class GradientReducer:
         """Sets ``weight``. An invalid value raises on all ranks during the next average."""
         if not self._encoding.is_average:
             raise UsageError("set_weight() requires op=Average")
-        if self.pending:
-            raise UsageError("set_weight() must be called before the backward pass, not after it")
-        self.weight = float(weight)
+        weight = float(weight)
+        if weight != self.weight:
+            self._before_change("set_weight()")
+        self.weight = weight
 
     @property
     def codec(self) -> Codec | None:
@@ -269,11 +290,14 @@ class GradientReducer:
 
     def set_passes(self, passes: int) -> None:
         """Sets the number of backward passes per reduction, effective immediately."""
-        if self.pending:
-            raise UsageError("backward_passes_per_step cannot change between backward() and step()")
+        self._before_change("set_backward_passes_per_step()")
         self._tracked.settings.passes = passes
         self._tracked.configure()
         self._reductions.reset()
+
+    def guard_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Makes the wrapped optimizer reject the steps of a loop that never reduces."""
+        self._step_guard = StepGuard(optimizer, self._step)
 
     def set_gradient_callback(self, method: Callable[[torch.Tensor], None]) -> None:
         """Passes each parameter to a weakly held method after its backward pass.
@@ -306,7 +330,12 @@ class GradientReducer:
     @property
     def pending(self) -> bool:
         """Whether gradients are ready or in flight and have not been waited for."""
-        return self._step.phase in PENDING_PHASES
+        return self._step.phase is Phase.READY
+
+    @property
+    def is_pending_in_place(self) -> bool:
+        """Whether pending gradients belong to their reductions, and must not change."""
+        return self.pending and self._tracked.is_in_place
 
     @property
     def is_reduced(self) -> bool:
@@ -350,29 +379,41 @@ class GradientReducer:
         """Records that the script has called ``synchronize()``."""
         self._step.advance(Event.SYNCHRONIZE)
 
-    def check_overrun(self) -> None:
-        """Raises ``UsageError`` if an extra backward pass has corrupted a gradient."""
-        if self._step.phase is Phase.CORRUPTED:
-            raise corrupted_gradient_error(self._overrun_owner, self._tracked.settings.passes)
-
     def start_next_step(self) -> None:
         """Marks the gradients as applied, so that the next step reduces again."""
         self._step.advance(Event.STEP)
+        self._results.forget()
         self._warnings.forget_result()
 
-    def zero_grad(self, optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
-        """Clears the gradients, forgets incomplete sums, and takes over shared parameters."""
-        if self._step.phase is Phase.ACCUMULATING:
+    def before_zero_grad(self) -> None:
+        """Forgets the backward passes, and takes over shared parameters."""
+        if self._step.phase in LOCAL_PHASES:
+            self._before_change("zero_grad()")
+            self._set_step_guard(self.pending)
             self._reads.stop()
             self._reductions.reset()
         if self._tracked.is_suspended:
             self._tracked.claim()
         self._tracked.register_hooks()
-        optimizer.zero_grad(set_to_none=set_to_none)
-        self._step.advance(Event.SET_TO_NONE if set_to_none else Event.ZERO_IN_PLACE)
+
+    def after_zero_grad(self) -> None:
+        """Records that the optimizer has cleared the gradients."""
+        self._results.on_zero_grad()
+        self._step.advance(Event.ZERO_GRAD)
         self._warnings.forget_result()
         if self._step.phase is Phase.ZEROED:
             self._tracked.records.remember()
+
+    def load_residuals(self, state: dict[str, Any]) -> None:
+        """Loads the state of ``feedback``, which makes the copies in flight stale."""
+        self._reductions.abandon()
+        self.feedback.load_state_dict(state)
+
+    def _before_change(self, call: str) -> None:
+        """Makes the copies in flight stale. Raises ``UsageError`` for reductions in place."""
+        if self.is_pending_in_place:
+            raise in_flight_error(call, has_listener=self._listener is not None)
+        self._reductions.abandon()
 
     def fill_in(self) -> None:
         """Sets missing gradients to zeros, as ``finish`` would."""
@@ -389,6 +430,7 @@ class GradientReducer:
         with suppress(HoraError):
             self._reductions.discard_in_place()
         self._reductions.reset()
+        self._results.forget()
         self._step.advance(Event.DISCARD)
 
     def step_state(self) -> dict[str, Any]:
@@ -432,21 +474,23 @@ class GradientReducer:
             self._tracked.claim_gradients()
         self.assign_names()
         try:
-            decision = self._decide(place, may_submit, is_synchronized)
+            decision, disputed = self._decide(place, may_submit, is_synchronized)
         except HoraError:
             self.discard()
             self._reductions.discard_copies()  # they have failed with the vote
             raise
         self.arrived = self._vote.place == place
         if decision is Decision.SKIP:
+            self._results.forget()
             self._tracked.records.remember()
             return False
         if decision is Decision.RAISE_DIVERGED:
             raise diverged_gradients_error()
-        if decision is Decision.RAISE_INVALID:
+        if decision is Decision.RAISE_INVALID or disputed:
+            error = self._discarded_error(min(disputed)) if disputed else self._invalid_error()
             self._complete()
             self._fail()
-            raise self._invalid_error()
+            raise error
         return True
 
     def finish(self) -> None:
@@ -461,7 +505,7 @@ class GradientReducer:
         Sets missing gradients to zeros.
         """
         vote, states = self._vote, self._tracked.states
-        if vote.is_irregular or vote.is_overrun or not self._tracked.are_direct:
+        if vote.is_irregular or not self._tracked.are_direct:
             return False
         if self._reductions.is_any_sent(states):
             return False
@@ -473,21 +517,22 @@ class GradientReducer:
         self._end_reduction()
 
     def _end_reduction(self) -> None:
-        vote, phase = self._vote, self._step.phase
-        # Reducing corrupted gradients again does not remove the extra pass.
-        stays_corrupted = phase is Phase.CORRUPTED and vote.is_kept and not vote.is_due
-        if phase is Phase.OVERRUN or vote.is_overrun or stays_corrupted:
-            self._step.advance(Event.CORRUPTED_REDUCTION)
-        else:
-            self._step.advance(Event.REDUCTION)
-            self._overrun_owner = _OTHER_RANK
+        self._step.advance(Event.REDUCTION)
+        self._set_step_guard(False)
+        self._results.forget()
+        self._reductions.forget_factor()
         self._reductions.reset()
         self._tracked.register_hooks()
         self._tracked.records.remember()
         self._warnings.after_reduction()
 
-    def _decide(self, place: Place, may_submit: bool, is_synchronized: bool) -> Decision:
-        """Votes, and prepares the reduction, if there is one."""
+    def _decide(
+        self, place: Place, may_submit: bool, is_synchronized: bool
+    ) -> tuple[Decision, frozenset[int]]:
+        """Votes, and prepares the reduction, if there is one.
+
+        Also returns the reduced gradients that some ranks have kept and others have discarded.
+        """
         is_due, is_average = self._step.is_due(is_synchronized), self._encoding.is_average
         if is_due:
             self._vote_on_local_gradients(place, may_submit)
@@ -502,21 +547,22 @@ class GradientReducer:
             if is_stale:
                 self._vote_on_parameters()
                 self._reductions.reset()
-            return decision
+            return decision, frozenset()
         if not is_due:
             self._tracked.separate_gradients()
-        if is_stale or self._vote.is_irregular:
-            self._vote_on_parameters()
+        disputed: frozenset[int] = frozenset()
+        if is_stale or self._vote.is_irregular or self._vote.is_kept:
+            combined = self._vote_on_parameters()
+            disputed = combined.kept & combined.discarded
         if decision is Decision.REDUCE and self._vote.is_due:
             self._overlap.count_success()
-        return decision
+        return decision, disputed
 
     def _vote_on_local_gradients(self, place: Place, may_submit: bool) -> None:
         tracked, sender = self._tracked, self._tracked.sender
-        is_overrun = self._step.phase is Phase.OVERRUN
         sender.flush()
-        own = self._voter.on_local_gradients(place, is_overrun)
-        if not (own.is_overrun or own.is_invalid):
+        own = self._voter.on_local_gradients(place)
+        if not own.is_invalid:
             self._warnings.before_reduction()
         tracked.separate_gradients()
         submits = may_submit and tracked.are_direct and not tracked.without_view
@@ -528,13 +574,15 @@ class GradientReducer:
         own = self._voter.on_reduced_gradients(place, reads_all=reads_all)
         self._vote = self._voter.exchange(own)
 
-    def _vote_on_parameters(self) -> None:
+    def _vote_on_parameters(self) -> ParameterVote:
         """Finds the frozen parameters that take part, and discards the stale reductions."""
         states = self._tracked.states
         combined = self._voter.exchange_parameters()
-        self._reductions.apply_vote(combined)
-        if combined.stale and self._overlap.count_repetition(states[min(combined.stale)].name):
+        self._reductions.apply_vote(combined, self._overlap.is_in_place)
+        repeated = combined.stale - {WHOLE_STEP}
+        if repeated and self._overlap.count_repetition(states[min(repeated)].name):
             self._tracked.update_routes(states)
+        return combined
 
     def _complete(self) -> None:
         """Starts the remaining reductions, and delivers all results."""
@@ -559,13 +607,23 @@ class GradientReducer:
         hook = self._tracked.hooks.get(state.index)
         return modified_gradient_error(f"'{state.name}'", state.parameter, hook)
 
+    def _discarded_error(self, index: int) -> UsageError:
+        is_here = index in self._results.find().discarded
+        return discarded_result_error(self._tracked.states[index].name, is_here=is_here)
+
     def _fail(self) -> None:
+        self._results.forget()
+        self._reductions.forget_factor()
         self._reductions.abandon()
         self._reductions.reset()
         self._tracked.register_hooks()
         self._step.advance(Event.FAILURE)
 
     # --- hooks -----------------------------------------------------------------------------------
+
+    def _on_first_pass(self, index: int) -> None:
+        self._results.on_first_pass(index)
+        self._step.advance(Event.PASS)
 
     def _on_ready(self, index: int) -> None:
         state = self._tracked.states[index]
@@ -582,11 +640,24 @@ class GradientReducer:
             self._fail_if_nothing_is_in_flight(error)
             raise
 
-    def _on_overrun(self, index: int) -> None:
-        name = self._tracked.states[index].name
-        self._step.advance(Event.EXTRA_PASS)
-        self._overrun_owner = f"'{name}'"
-        raise extra_backward_error(name, self._tracked.settings.passes)
+    def _on_further_pass(self, index: int) -> None:
+        state = self._tracked.states[index]
+        if state.overlap == Overlap.IN_PLACE:
+            passes = self._tracked.settings.passes
+            raise further_pass_error(state.name, passes, has_listener=self._listener is not None)
+        if state.overlap == Overlap.COPY:
+            self._reductions.abandon()
+        self._set_step_guard(True)
+
+    def _on_suspend(self) -> None:
+        self._set_step_guard(False)
+        if self.pending and not self._tracked.is_in_place:  # the other reducer changes them
+            self._reductions.abandon()
+            self._reductions.reset()
+
+    def _set_step_guard(self, is_enabled: bool) -> None:
+        if self._step_guard is not None:
+            self._step_guard.set_enabled(is_enabled)
 
     def _fail_if_nothing_is_in_flight(self, error: HoraError) -> None:
         """Lets the script recompute its gradients without a call of ``synchronize()``."""
@@ -633,7 +704,7 @@ class GradientReducer:
         """Blocks until a group is reduced and returns the parameters that took part."""
         sender = self._tracked.sender
         sent = [state for state in group.states if sender.is_sent(state.index)]
-        changed = () if self._step.phase is Phase.OVERRUN else sender.changed(Overlap.IN_PLACE)
+        changed = sender.changed(Overlap.IN_PLACE)
         self._reductions.deliver([state.index for state in sent])
         for state in sent:
             if state.index in changed:

@@ -22,7 +22,7 @@ from hora.torch.optimizer.reducer.parameter_state import (
 )
 from hora.torch.optimizer.reducer.pruning_masks import UnprunedIndices
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
-from hora.torch.optimizer.reducer.votes import ParameterVote
+from hora.torch.optimizer.reducer.votes import WHOLE_STEP, ParameterVote
 from hora.torch.optimizer.reducer.weighted_average import (
     Started,
     WeightFactor,
@@ -32,6 +32,8 @@ from hora.torch.optimizer.reducer.weighted_average import (
 )
 
 _REGULAR = ParameterVote()
+
+_Predicate = Callable[[ParameterState], bool]
 
 
 class _Encoded(NamedTuple):
@@ -71,12 +73,14 @@ class Reductions:
         self._encoded: dict[int, _Encoded] = {}  # by parameter index
         self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
         self._agreed = _REGULAR  # what the ranks have found out about single parameters
-        self._abandoned: set[int] = set()  # the copies of a discarded step
+        self._is_abandoned = False  # all that the hooks have started is stale
 
     # --- start -----------------------------------------------------------------------------------
 
     def start_from_hook(self, state: ParameterState) -> None:
         """Starts the reduction of a ready gradient, or of the group that it completes."""
+        if self._is_abandoned and state.overlap == Overlap.COPY:
+            return
         if state.group is None or state.group.is_complete(self._parameters.collector.passes_left):
             self._unsent.append(state)
         while self._factor.has_step_factor(self._parameters.prefix, self.weight) and self._unsent:
@@ -158,20 +162,29 @@ class Reductions:
         """Returns the gradients that are in flight as sparse rows."""
         return frozenset(index for index, encoded in self._encoded.items() if encoded.is_gathered)
 
-    def copies(self) -> frozenset[int]:
-        """Returns the gradients whose copies are in flight among the present ranks."""
-        return frozenset(self._sender.copies()).difference(self._sender.lost_copies())
+    def sent(self) -> frozenset[int]:
+        """Returns what this rank has submitted since the last reduction."""
+        sent = frozenset(s.index for s in self._parameters.states if self._sender.is_sent(s.index))
+        return sent | {WHOLE_STEP} if self._factor.is_sent else sent
+
+    def withdrawable(self) -> frozenset[int]:
+        """Returns those of ``sent`` that the present ranks can discard together."""
+        copies = frozenset(self._sender.copies()).difference(self._sender.lost_copies())
+        has_weight = self._factor.is_sent and not self._parameters.is_in_place
+        return copies | {WHOLE_STEP} if has_weight else copies
 
     def find_stale(self) -> list[int]:
         """Returns the copies in flight that differ from what this rank would send now."""
-        self._discard_lost_copies()
-        stale = [*self._abandoned, *self._sender.changed(Overlap.COPY)]
+        self._discard_lost()
+        if self._is_abandoned:
+            return [WHOLE_STEP, *self._sender.copies()]
+        stale = self._sender.changed(Overlap.COPY)
         copied_groups = set()
         for index, encoded in self._encoded.items():
             state = self._parameters.states[index]
             if not encoded.is_copy:
                 continue
-            if encoded.unpruned is not state.encoding.unpruned() or self._feedback.is_replaced:
+            if encoded.unpruned is not state.encoding.unpruned():
                 stale.append(index)
             if state.group is not None:
                 copied_groups.add(state.group)
@@ -183,13 +196,19 @@ class Reductions:
 
     # --- deliver or discard ----------------------------------------------------------------------
 
-    def apply_vote(self, combined: ParameterVote) -> None:
+    def apply_vote(self, combined: ParameterVote, is_in_place: _Predicate) -> None:
         """Discards the reductions that are stale on any rank. Collective.
 
         An operation completes only if all ranks submit it, so a rank that has not sends zeros.
         """
         states = self._parameters.states
-        groups = {states[index].group or index: states[index] for index in sorted(combined.stale)}
+        stale = combined.stale - {WHOLE_STEP}
+        if WHOLE_STEP in combined.stale:
+            stale |= {s.index for s in states if s.index in combined.sent and not is_in_place(s)}
+            if WHOLE_STEP in combined.sent:
+                self._factor.match_exchange(self._parameters.prefix)
+        groups = {states[index].group or index: states[index] for index in sorted(stale)}
+        factor = None if self.weight is None else 1.0  # gives a filler the form of the others
         discarded: list[ParameterState] = []
         fillers: list[Started] = []
         for state in groups.values():
@@ -198,10 +217,12 @@ class Reductions:
             for name, parts in _operations(members, state.group, combined.gathered):
                 if not self.is_any_sent(parts):
                     zeros = [part.new_zeros(int(part.index in combined.gathered)) for part in parts]
-                    fillers.append(self._submit(name, parts, zeros, is_copy=True))
+                    fillers.append(self._submit(name, parts, zeros, factor, is_copy=True))
         for handle, restores in fillers:
             _drain(handle, restores[0])
         self.discard(discarded)
+        if WHOLE_STEP in combined.stale:
+            self.forget_factor()
         self._agreed = combined._replace(sent=combined.sent - {s.index for s in discarded})
 
     def discard(self, states: Sequence[ParameterState]) -> None:
@@ -211,32 +232,35 @@ class Reductions:
                 _drain(encoded.handle, encoded.restore)
                 del self._encoded[state.index]
         self._sender.discard([state.index for state in states])
-        self._abandoned -= {state.index for state in states}
         groups = {state.group for state in states if state.group is not None}
         self._feedback.restore([s.name for s in states] + [group.name for group in groups])
 
     def abandon(self) -> None:
-        """Makes the copies in flight stale, so that the next vote discards them.
+        """Makes the copies and the weight that are in flight stale, for the next vote to discard.
 
         Waiting for them would not do: on a rank that lacked such a gradient in this step, the
         operation would match that of the next step.
         """
-        self._abandoned = set(self._sender.copies())
-        self._discard_lost_copies()
+        self._is_abandoned = self._is_abandoned or self._has_started()
 
     def discard_in_place(self) -> None:
-        """Discards the reductions other than the abandoned ones, which write to the gradients."""
+        """Discards the reductions other than those of copies, which write to the gradients."""
         self._sender.flush()
-        self.discard([s for s in self._parameters.states if s.index not in self._abandoned])
+        copies = set(self._sender.copies())
+        self.discard([state for state in self._parameters.states if state.index not in copies])
+        if self._parameters.is_in_place:
+            self.forget_factor()
+        self._discard_lost()
 
     def discard_copies(self) -> None:
-        """Discards the copies in flight. They must complete without further submissions."""
+        """Discards the copies and the weight. They must complete without further submissions."""
         self.discard([self._parameters.states[index] for index in self._sender.copies()])
+        self.forget_factor()
 
-    def discard_after_join(self) -> None:
-        """Discards the copies and the weights that the join has completed without some ranks."""
-        self.discard_copies()
+    def forget_factor(self) -> None:
+        """Drops this step's factor, after an exchange of the weights that all ranks have joined."""
         self._factor.end_step()
+        self._is_abandoned = self._is_abandoned and self._has_started()
 
     def deliver(self, indices: Sequence[int] | None = None) -> None:
         """Gives these gradients, or all, their results. Blocks, and then raises the first error."""
@@ -250,7 +274,7 @@ class Reductions:
             try:
                 encoded.handle.wait()
                 if encoded.restore is not None and (result := encoded.restore()).is_sparse:
-                    state.parameter.grad = result
+                    state.set_sparse_result(result)
             except HoraError as error:
                 errors[index] = error
             del self._encoded[index]
@@ -260,20 +284,25 @@ class Reductions:
             self._handle_errors(errors)
 
     def reset(self) -> None:
-        """Forgets the backward passes and all but the abandoned reductions, without waiting."""
+        """Forgets the backward passes, without waiting. Copies stay in flight."""
         self._parameters.collector.reset()
-        self._factor.end_step()
         if self._encoded:
-            self._encoded = {i: each for i, each in self._encoded.items() if i in self._abandoned}
+            self._encoded = {index: each for index, each in self._encoded.items() if each.is_copy}
         self._unsent.clear()
         self._agreed = _REGULAR
         for group in self._parameters.groups:
             group.reset()
 
-    def _discard_lost_copies(self) -> None:
-        """Discards the abandoned copies of an earlier group, which no other rank will submit."""
-        if self._abandoned:
-            self.discard([self._parameters.states[index] for index in self._sender.lost_copies()])
+    def _has_started(self) -> bool:
+        return self._factor.is_started or bool(self._sender.copies())
+
+    def _discard_lost(self) -> None:
+        """Discards what was abandoned in an earlier group, which no other rank will submit."""
+        if not self._is_abandoned:
+            return
+        self.discard([self._parameters.states[index] for index in self._sender.lost_copies()])
+        if not (self._factor.is_sent or self._sender.copies()):
+            self.forget_factor()
 
     def _is_missing(self, state: ParameterState) -> bool:
         return self.takes_part(state) and not self._sender.is_sent(state.index)
@@ -293,7 +322,8 @@ class Reductions:
         for name, parts in _operations(states, group, gathered):
             try:
                 tensors = [self._sender.take(part.index, overlap) for part in parts]
-                handle, restores = self._submit(name, parts, tensors, is_copy=is_copy)
+                factor = self._step_factor()  # may rescale the residuals, which _submit copies
+                handle, restores = self._submit(name, parts, tensors, factor, is_copy=is_copy)
             except BaseException:
                 self._sender.discard([part.index for part in parts])
                 self._feedback.restore([name])
@@ -304,10 +334,15 @@ class Reductions:
                 )
 
     def _submit(
-        self, name: str, states: list[ParameterState], tensors: list[torch.Tensor], *, is_copy: bool
+        self,
+        name: str,
+        states: list[ParameterState],
+        tensors: list[torch.Tensor],
+        factor: float | None,
+        *,
+        is_copy: bool,
     ) -> Started:
         """Starts one operation, which reduces the tensors in place."""
-        factor = self._step_factor()  # may rescale the residuals, so it precedes their copy
         if is_copy and states[0].encoding.codec is not None:
             self._feedback.save(name)
         if all(map(self._keeps_layout, states)):
@@ -352,7 +387,7 @@ def _operations(
 
 
 def _drain(handle: Handle[Any], restore: Restore | None) -> None:
-    """Waits for an operation, and for the exchange of weights that ``restore`` may need."""
+    """Waits for an operation, and decodes its result. Ignores errors."""
     with suppress(HoraError):
         handle.wait()
         if restore is not None:

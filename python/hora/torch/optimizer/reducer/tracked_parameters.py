@@ -18,21 +18,23 @@ from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.gradient_memory import make_sender
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
-from hora.torch.optimizer.reducer.phase import PENDING_PHASES, StepPhase
+from hora.torch.optimizer.reducer.phase import Phase, StepPhase
 from hora.torch.optimizer.reducer.usage_errors import SHARED_CAUSE
 
 
 @dataclass(slots=True)
 class HookSettings:
-    """What the hooks do. The callbacks take a parameter's index, and hold the reducer weakly."""
+    """What the hooks do. The callbacks hold the reducer weakly, and most take an index."""
 
     is_active: bool  # if False, there are no hooks
     passes: int
     counts_passes: bool
     uses_buckets: bool
     has_views: bool
+    on_first_pass: Callable[[int], None]
     on_ready: Callable[[int], None]
-    on_overrun: Callable[[int], None]
+    on_further_pass: Callable[[int], None]
+    on_suspend: Callable[[], None]  # another reducer takes over a parameter
     on_gradient: Callable[[int], None] | None = None
 
 
@@ -70,14 +72,20 @@ class TrackedParameters:
         self.collector = _core.GradientCollector(
             self.records,
             self.sender,
-            on_pass=step.on_pass,
+            on_first_pass=settings.on_first_pass,
+            on_first_ready=step.on_last_pass,
             on_ready=settings.on_ready,
-            on_overrun=settings.on_overrun,
+            on_further_pass=settings.on_further_pass,
             on_foreign=weak_callback(self._move_into_view),
         )
         self.configure()
         weakref.finalize(self, _remove_hooks, self.hooks).atexit = False
         self.instances.add(self)
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether any hook starts a reduction in place."""
+        return any(state.overlap == _core.Overlap.IN_PLACE for state in self.states)
 
     def configure(self) -> None:
         """Passes ``settings`` to the hooks."""
@@ -152,14 +160,15 @@ class TrackedParameters:
         for other in self._rivals():
             _remove_hooks(other.hooks)
             other._without_hook, other.is_suspended = list(other.states), True
+            other.settings.on_suspend()
         self.is_suspended = False
         self.register_hooks()
 
     def claim_gradients(self) -> None:
-        """Like ``claim``, but raises ``UsageError`` if a gradient would be reduced twice."""
+        """Like ``claim``, but raises ``UsageError`` if a gradient cannot be reduced twice."""
         for other in self._rivals():
             may_have_summed = other.settings.is_active and not self._encoding.is_average
-            if may_have_summed or other._step.phase in PENDING_PHASES:
+            if may_have_summed or (other._is_ready and other.is_in_place):
                 raise UsageError(f"a gradient cannot be reduced: {SHARED_CAUSE}")
         self.claim()
 
@@ -201,8 +210,14 @@ class TrackedParameters:
     def separate_gradients(self) -> None:
         """Gives new memory to each gradient that overlaps another one that awaits its reduction."""
         others = self.instances if len(self.instances) > 1 else ()
-        pending = [x.records for x in others if x is not self and x._step.phase in PENDING_PHASES]
+        pending = [
+            x.records for x in others if x is not self and x._is_ready and not x.is_suspended
+        ]
         self.sender.separate(pending)
+
+    @property
+    def _is_ready(self) -> bool:
+        return self._step.phase is Phase.READY
 
     def _move_into_view(self, index: int) -> None:
         self.states[index].move_into_view()

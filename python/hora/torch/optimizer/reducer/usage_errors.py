@@ -1,4 +1,4 @@
-"""Diagnosis of gradients that were computed too often or modified during their reduction."""
+"""The errors for gradients that have changed in flight, or in different ways on the ranks."""
 
 from __future__ import annotations
 
@@ -15,31 +15,42 @@ SHARED_CAUSE = (
     "with two parameter groups, or call this optimizer's zero_grad() last before the backward pass"
 )
 DDP_CAUSE = "the model is in DistributedDataParallel, which also reduces gradients. Use only one"
+_WITHOUT_OVERLAP = "Or pass overlap=False to DistributedOptimizer, which permits any change"
 
 
-def extra_backward_error(name: str, passes: int) -> UsageError:
-    """Returns the error for an extra backward pass, with its likely cause."""
+def further_pass_error(name: str, passes: int, *, has_listener: bool) -> UsageError:
+    """Returns the error for a further pass through a gradient that is being reduced in place."""
     cause = (
         "a layer that is used more than once in checkpoint(…, use_reentrant=True) gets a "
         "gradient each time: pass use_reentrant=False"
         if callers.is_in_reentrant_checkpoint()
         else "call step() (or synchronize()) in between, set backward_passes_per_step to the "
         f"number of backward passes ({passes} now), or put all but the last into "
-        "optimizer.no_sync(). An optimizer that computes gradients twice for a step (SAM) goes "
-        "inside: DistributedOptimizer(SAM(…)). In a GAN, freeze the other network's parameters "
-        "(requires_grad_(False)) meanwhile"
+        "optimizer.no_sync()"
     )
     return UsageError(
         f"the gradient of '{name}' was computed more than backward_passes_per_step={passes} times "
-        f"since the last step(): {cause}"
+        f"since the last step(), while it was being reduced in place: {cause}. "
+        f"{_alternative(has_listener)}"
     )
 
 
-def corrupted_gradient_error(owner: str, passes: int) -> UsageError:
-    """Returns the error for a step that would use a gradient with an extra backward pass."""
+def in_flight_error(call: str, *, has_listener: bool) -> UsageError:
+    """Returns the error for a call that would change a reduction in place."""
+    first = "step()" if has_listener else "synchronize()"
     return UsageError(
-        f"the gradient of {owner} holds a backward pass beyond backward_passes_per_step={passes}. "
-        "Call synchronize() and zero_grad(), and recompute the gradients"
+        f"{call} was called after backward() but before step(), while the gradients are being "
+        f"reduced in place: call {first} first. {_alternative(has_listener)}"
+    )
+
+
+def discarded_result_error(name: str, *, is_here: bool) -> UsageError:
+    """Returns the error for a reduced gradient that only some ranks have discarded."""
+    ranks = ("this rank", "another") if is_here else ("another rank", "this one")
+    return UsageError(
+        f"{ranks[0]} has discarded the reduced gradient of '{name}', but {ranks[1]} has kept it, "
+        "so their average would be wrong. Call zero_grad() on all ranks, and recompute the "
+        "gradients. To retry a backward pass on one rank, call zero_grad() without synchronize()"
     )
 
 
@@ -67,19 +78,26 @@ def modified_gradient_error(
     """Returns the error for a modified gradient that is reduced in place by its ``hook``."""
     cause = (
         "call optimizer.synchronize() first, then change gradients, then step() inside "
-        "optimizer.skip_synchronize()"
+        f"optimizer.skip_synchronize(). {_WITHOUT_OVERLAP}"
     )
     if parameter is not None and is_in_ddp(parameter):
         cause = DDP_CAUSE
     elif _has_later_hook(parameter, hook):
         cause = (
             "a hook that was registered after the optimizer was made runs after the gradient has "
-            "been taken: register hooks before you call DistributedOptimizer"
+            "been taken: register hooks before you call DistributedOptimizer. "
+            f"{_WITHOUT_OVERLAP}"
         )
     return UsageError(
         f"the gradient of {owner} was changed between backward() and step(), while it was being "
-        f"reduced: {cause}"
+        f"reduced in place: {cause}"
     )
+
+
+def _alternative(has_listener: bool) -> str:
+    if has_listener:
+        return "Or remove step_in_backward=True, or the algorithm that overrides grad_ready"
+    return _WITHOUT_OVERLAP
 
 
 def _has_later_hook(parameter: torch.Tensor | None, hook: RemovableHandle | None) -> bool:

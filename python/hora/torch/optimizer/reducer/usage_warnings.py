@@ -7,6 +7,7 @@ import weakref
 import torch
 
 from hora._internal.script_warnings import warn
+from hora.torch.optimizer.reducer.gradient_memory import is_cleared
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE, is_in_ddp
 
@@ -35,7 +36,7 @@ class UsageWarnings:
         """Inspects the local gradients."""
         states = self._parameters.states
         modified = None if self._has_reported_change else self._parameters.records.find_modified()
-        if modified is not None:
+        if modified is not None and not is_cleared(states[modified].parameter.grad):
             self._has_reported_change = True
             is_ddp = is_in_ddp(states[modified].parameter)
             self._messages.append(f"{_CHANGED}: {DDP_CAUSE}" if is_ddp else _CLIPPED)

@@ -8,10 +8,18 @@ from zlib import crc32
 from hora import _core
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer.gradient_memory import gradient_checksum
+from hora.torch.optimizer.reducer.kept_results import KeptResults
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.reductions import Reductions
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
-from hora.torch.optimizer.reducer.votes import ParameterVote, Place, Vote, decode, encode
+from hora.torch.optimizer.reducer.votes import (
+    WHOLE_STEP,
+    ParameterVote,
+    Place,
+    Vote,
+    decode,
+    encode,
+)
 
 
 class Voter:
@@ -26,8 +34,10 @@ class Voter:
         parameters: TrackedParameters,
         reductions: Reductions,
         overlap: OverlapPolicy,
+        results: KeptResults,
         op_options: Options,
     ) -> None:
+        self._results = results
         self._parameters, self._reductions, self._overlap = parameters, reductions, overlap
         self._options = Options(
             ALLREDUCE, process_set=op_options.process_set, priority=op_options.priority
@@ -35,11 +45,10 @@ class Voter:
         self._stale: list[int] = []
         self.invalid: list[int] = []
 
-    def on_local_gradients(self, place: Place, is_overrun: bool) -> Vote:
+    def on_local_gradients(self, place: Place) -> Vote:
         """Returns the vote of a rank whose gradients need a reduction."""
         self._stale = self._reductions.find_stale()
-        # An extra pass modifies its gradient, and the hook has already raised an error for that.
-        self.invalid = [] if is_overrun else self._parameters.sender.changed(_core.Overlap.IN_PLACE)
+        self.invalid = self._parameters.sender.changed(_core.Overlap.IN_PLACE)
         return Vote(
             place,
             self._overlap.may_send_copies,
@@ -47,7 +56,7 @@ class Voter:
             is_due=True,
             is_stale=bool(self._stale),
             is_invalid=bool(self.invalid),
-            is_overrun=is_overrun,
+            is_kept=self._results.are_accumulated,
         )
 
     def on_reduced_gradients(self, place: Place, *, reads_all: bool) -> Vote:
@@ -65,6 +74,7 @@ class Voter:
                 checksum += crc32(state.name.encode(), gradient_checksum(gradient))
             else:
                 is_unread = True
+        are_replaced = all(is_replaced.get(state.index) for state in states if state.can_train)
         return Vote(
             place,
             self._overlap.may_send_copies,
@@ -72,7 +82,7 @@ class Voter:
             is_stale=bool(self._stale),
             is_changed=bool(is_replaced),
             is_unchanged=not is_replaced,
-            is_kept=not all(is_replaced.get(state.index) for state in states if state.can_train),
+            is_kept=not (are_replaced or self._results.are_discarded),
             is_unread=is_unread,
         ).with_checksum(checksum)
 
@@ -85,20 +95,25 @@ class Voter:
 
     def exchange_parameters(self) -> ParameterVote:
         """Returns the combined vote on each parameter. Collective."""
-        states, order = self._parameters.states, self._order()
+        states = self._parameters.states
+        order = self._order()
+        results = self._results.find()
         own = ParameterVote(
             with_gradient=frozenset(s.index for s in states if s.parameter.grad is not None),
-            sent=frozenset(filter(self._parameters.sender.is_sent, order)),
+            sent=self._reductions.sent(),
             gathered=self._reductions.gathered(),
             stale=frozenset(self._stale),
+            kept=results.kept,
+            discarded=results.discarded,
         )
         return ParameterVote.decode(self._start_on_parameters(own, order).wait(), order)
 
     def start_withdrawal(self) -> list[_core.Vote]:
         """Starts the two votes that make the other ranks discard this rank's copies, if any."""
-        if not (copies := self._reductions.copies()):
+        if not (sent := self._reductions.withdrawable()):
             return []
-        own = ParameterVote(sent=copies, gathered=self._reductions.gathered(), stale=copies)
+        stale = sent | {WHOLE_STEP}
+        own = ParameterVote(sent=sent, gathered=self._reductions.gathered(), stale=stale)
         vote = Vote(may_send_copies=True, is_stale=True)
         return [self._start(vote), self._start_on_parameters(own, self._order())]
 
@@ -110,7 +125,8 @@ class Voter:
 
     def _order(self) -> list[int]:
         """Returns the indices of the parameters in an order that is the same on all ranks."""
-        return [state.index for state in sorted(self._parameters.states, key=lambda s: s.name)]
+        states = sorted(self._parameters.states, key=lambda state: state.name)
+        return [WHOLE_STEP, *(state.index for state in states)]
 
     def _is_irregular(self) -> bool:
         parameters = self._parameters

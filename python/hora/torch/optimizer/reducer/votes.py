@@ -11,6 +11,10 @@ _FORMAT = Struct("<HII")  # one bit for each place and each flag; the two checks
 _CHECKSUM_MASK = (1 << 32) - 1
 VOTE_BITS = 8 * _FORMAT.size
 
+# In a ParameterVote, this index stands for the step as a whole. If it is stale, so are all copies.
+# If it is sent, a hook has started the exchange of the ranks' weights.
+WHOLE_STEP = -1
+
 
 class Place(IntEnum):
     """The call in which a rank votes, in the order in which a step reaches them.
@@ -32,16 +36,15 @@ class Vote(NamedTuple):
     may_send_copies: bool = False  # the hooks send copies of CPU gradients
     is_irregular: bool = False  # requires_grad does not tell which gradients take part
     is_stale: bool = False  # a copy in flight is not what the rank would send now
+    is_kept: bool = False  # the script has not discarded all results of the last reduction
 
     # The fields of a rank with local gradients.
     is_due: bool = False  # the gradients need a reduction
     is_invalid: bool = False  # the script has changed a gradient that is being reduced in place
-    is_overrun: bool = False  # a gradient has had an extra backward pass
 
     # The fields of a rank with reduced gradients.
     is_changed: bool = False  # an identity or a version counter shows a change
     is_unchanged: bool = False  # none does
-    is_kept: bool = False  # the script has not replaced all gradients
     is_unread: bool = False  # the checksum omits some gradients
     checksum_ones: int = 0  # the bits that are set in the checksum
     checksum_zeros: int = 0  # the bits that are clear in it
@@ -105,12 +108,14 @@ def decide(combined: Vote, is_average: bool) -> Decision:
 
 
 class ParameterVote(NamedTuple):
-    """The further vote after ``is_stale`` or ``is_irregular``: sets of parameter indices."""
+    """The further vote after ``is_stale``, ``is_irregular`` or ``is_kept``: sets of indices."""
 
     with_gradient: frozenset[int] = frozenset()
     sent: frozenset[int] = frozenset()
     gathered: frozenset[int] = frozenset()  # sent as sparse rows
     stale: frozenset[int] = frozenset()
+    kept: frozenset[int] = frozenset()  # still holds the result of the last reduction
+    discarded: frozenset[int] = frozenset()  # the script has discarded that result
 
     def encode(self, order: list[int]) -> bytes:
         """Returns one byte per parameter, with one bit per field."""

@@ -2,7 +2,8 @@
 
 The weights are sent in the gradient's own operation, as an extra tensor with one element per rank.
 No separate collective is needed, every rank sees which weight is invalid, and a rank without a
-weight causes a tensor-count mismatch at once. Only ``MeanWeight`` exchanges weights in advance.
+weight causes a tensor-count mismatch at once. ``MeanWeight`` exchanges the weights in advance
+for lossy encodings. A codec would round them, so its operations carry only an empty tensor.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 import torch
 
 from hora import _core
+from hora.core.ops import SequenceCounter
 from hora.errors import ErrorReason, HoraError, MismatchError, UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
@@ -27,6 +29,8 @@ from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradien
 
 # An operation in flight, and the function that decodes each of its tensors afterwards.
 Started = tuple[Handle[Any], list[Restore | None]]
+
+_groups = SequenceCounter()  # its reset_count tells the groups of an elastic job apart
 
 
 def start_group(
@@ -49,16 +53,13 @@ def start_group(
         return start_group_in_place(name, payloads, op_options), restores
     weights = _Weights(weight, plain)
     sent_weights = weights.tensor.to(payloads[0].device)
-    if op_options is plain:
-        handle = start_group_in_place(name, [*payloads, sent_weights], op_options)
-        weights_handle = handle
-    else:  # weights must be exact: send them separately, and keep an empty placeholder
-        handle = start_group_in_place(name, [*payloads, sent_weights[:0]], op_options)
-        weights_handle = start_group_in_place(f"{name} (weights)", [sent_weights], plain)
+    if op_options is not plain:  # ``weight`` is relative to the mean, so no division is needed
+        return start_group_in_place(name, [*payloads, sent_weights[:0]], op_options), restores
+    handle = start_group_in_place(name, [*payloads, sent_weights], op_options)
 
     def with_division(tensor: torch.Tensor, restore: Restore | None) -> Restore:
         def finish() -> torch.Tensor:
-            weights_handle.wait()
+            handle.wait()
             return weights.divide(tensor if restore is None else restore(), sent_weights)
 
         return finish
@@ -113,8 +114,14 @@ class MeanWeight:
 
     def __init__(self, prefix: str, weight: float, op_options: Options) -> None:
         self._weights = _Weights(weight, op_options)
+        self._group = _groups.reset_count
         name = f"{prefix}set_weight()"
         self.handle = start_group_in_place(name, [self._weights.tensor], op_options)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the exchange belongs to an earlier group of ranks."""
+        return self._group != _groups.reset_count
 
     def wait(self) -> float:
         """Returns the mean weight. Raises ``UsageError`` for invalid weights."""
@@ -158,6 +165,21 @@ class WeightFactor:
             with suppress(HoraError):  # step() raises it on all ranks
                 self.step_factor(prefix, weight)
         return bool(self._step_factor)
+
+    @property
+    def is_started(self) -> bool:
+        """Whether this step has a factor, or has started the exchange for it."""
+        return bool(self._step_factor) or self._mean is not None
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether a hook has started the exchange of the weights among the present ranks."""
+        return self._mean is not None and not self._mean.is_lost
+
+    def match_exchange(self, prefix: str) -> None:
+        """Takes part in an exchange that another rank has started, and that all will ignore."""
+        if not self.is_sent:
+            self._mean = MeanWeight(prefix, 1.0, self._op_options)
 
     def end_step(self) -> None:
         """Drops the factor: the next step may have another weight or loss scale."""

@@ -1,0 +1,97 @@
+"""Finds the reduced gradients that a script has discarded before a step could apply them."""
+
+from __future__ import annotations
+
+import weakref
+from typing import NamedTuple
+
+import torch
+
+from hora.torch.optimizer.reducer.gradient_memory import is_cleared
+from hora.torch.optimizer.reducer.phase import REDUCED_PHASES, StepPhase
+from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
+
+
+class Results(NamedTuple):
+    """Parameter indices. A gradient is in neither set if there is none, or if that is unknown."""
+
+    kept: frozenset[int] = frozenset()
+    discarded: frozenset[int] = frozenset()
+
+
+class KeptResults:
+    """Tracks the results of one rank's last reduction, until a step or the next reduction.
+
+    A result holds a share of every rank's gradient. Reducing it again is therefore right only if
+    all ranks have kept it, or none. To discard a result is to free, replace or zero it.
+    """
+
+    def __init__(self, parameters: TrackedParameters, step: StepPhase) -> None:
+        self._parameters = parameters
+        self._step = step
+        self._recorded: Results | None = None  # set once the gradients hold something else
+        self._tensors: dict[int, weakref.ref[torch.Tensor]] = {}  # of the recorded, kept results
+
+    @property
+    def are_discarded(self) -> bool:
+        """Whether the script is known to have discarded all results."""
+        return self._recorded is not None and not self._recorded.kept
+
+    @property
+    def are_accumulated(self) -> bool:
+        """Whether a backward pass has followed a result that the script had kept."""
+        return self._recorded is not None and bool(self._recorded.kept)
+
+    def forget(self) -> None:
+        """Ends the tracking of the present results."""
+        self._recorded = None
+        self._tensors = {}
+
+    def on_zero_grad(self) -> None:
+        """Records that the optimizer discards all gradients."""
+        if self._recorded is not None or self._step.phase in REDUCED_PHASES:
+            self._recorded = Results(discarded=frozenset(range(len(self._parameters.states))))
+            self._tensors = {}
+
+    def on_first_pass(self, index: int) -> None:
+        """Records the results when a backward pass has accumulated its first gradient."""
+        if self._recorded is not None or self._step.phase not in REDUCED_PHASES:
+            return
+        self._recorded = self._inspect(index)
+        settings = self._parameters.settings
+        if not settings.has_views and settings.on_gradient is None:  # these replace gradients
+            self._tensors = {i: weakref.ref(self._gradient(i)) for i in self._recorded.kept}
+
+    def find(self) -> Results:
+        """Returns what the script has done with the results. May read all gradients."""
+        if self._recorded is not None:
+            freed = {i for i, tensor in self._tensors.items() if not self._is_gradient(i, tensor())}
+            return Results(self._recorded.kept - freed, self._recorded.discarded | freed)
+        if self._step.phase not in REDUCED_PHASES:
+            return Results()
+        kept, discarded = self._inspect(None)
+        # It makes no difference whether a rank keeps zeros.
+        return Results(frozenset(i for i in kept if not is_cleared(self._gradient(i))), discarded)
+
+    def _inspect(self, accumulated: int | None) -> Results:
+        """Compares the gradients with the results. A pass has added to ``accumulated``."""
+        changes = dict(self._parameters.records.changes(accumulated))
+        kept: set[int] = set()
+        discarded = {index for index, is_replaced in changes.items() if is_replaced}
+        present = [s.index for s in self._parameters.states if s.parameter.grad is not None]
+        for index in set(present) - discarded:
+            if index not in changes:
+                kept.add(index)
+            elif index != accumulated:
+                (discarded if is_cleared(self._gradient(index)) else kept).add(index)
+            elif len(present) == 1:  # no other gradient shows whether it was zeroed or clipped
+                discarded.add(index)
+        return Results(frozenset(kept), frozenset(discarded))
+
+    def _gradient(self, index: int) -> torch.Tensor:
+        gradient = self._parameters.states[index].parameter.grad
+        assert gradient is not None
+        return gradient
+
+    def _is_gradient(self, index: int, tensor: torch.Tensor | None) -> bool:
+        return tensor is not None and tensor is self._parameters.states[index].parameter.grad
