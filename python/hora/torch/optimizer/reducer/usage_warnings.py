@@ -36,7 +36,8 @@ class UsageWarnings:
         """Inspects the local gradients."""
         states = self._parameters.states
         modified = None if self._has_reported_change else self._parameters.records.find_modified()
-        if modified is not None and not is_cleared(states[modified].parameter.grad):
+        # A script that clears all gradients has discarded its pass, and has not clipped them.
+        if modified is not None and not all(is_cleared(s.parameter.grad) for s in states):
             self._has_reported_change = True
             is_ddp = is_in_ddp(states[modified].parameter)
             self._messages.append(f"{_CHANGED}: {DDP_CAUSE}" if is_ddp else _CLIPPED)
