@@ -80,7 +80,9 @@ def test_module_keeps_its_names_and_parameters(package, module):
     broken = []
     for entry in RELEASED[f"name {module}"]:
         name, is_function, parameters = entry.rstrip(")").partition("(")
-        if current.get(name) is None and not framework:  # It may be created at import time.
+        # The import may create the name, or a decorator may set the signature of a forwarder.
+        is_unknown = current.get(name) is None or current[name][-2:] == ["*args", "**kwargs"]
+        if is_unknown and not framework:
             current |= imported_api(module, name)
         if name not in current:
             broken.append(f"{name} is missing")
