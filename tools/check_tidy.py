@@ -60,6 +60,7 @@ INSPECTING_FILES = {
     "torch/elastic/state/unfinished_passes.py": "unit/distributed/test_callers.py",
     "torch/optimizer/reducer/usage_errors.py": "unit/distributed/test_callers.py",
     # These depend on Python or on the script, and match no name in PyTorch's frames.
+    "_internal/script_warnings.py": "unit/package/test_script_warnings.py",
     "core/exit_hooks.py": "integration/distributed/test_distributed.py",
     "elastic/retry_loop.py": "integration/elastic/test_elastic_stages.py",
     "elastic/stages/signature.py": "unit/elastic/test_stage_records.py",
