@@ -7,7 +7,7 @@
 
 namespace hora {
 
-// The time of an event, which any thread may read. Relaxed, because only diagnostics use it.
+// The time of an event, which any thread may read. Relaxed, because it publishes no other data.
 class EventTime {
  public:
   bool is_set() const { return get() != TimePoint::max(); }
@@ -28,8 +28,10 @@ struct OperationTimes {
   bool is_recorded = false;
   TimePoint created{};
   bool is_direct = false;  // see DirectCalls
-  EventTime awaited;       // a thread began to wait for the operation
-  EventTime started;       // its data began to move, or could have
+  // The program may never need the result, so the operation can stall only once it is awaited.
+  bool is_speculative = false;
+  EventTime awaited;  // a thread began to wait for the operation
+  EventTime started;  // its data began to move, or could have
   EventTime completed;
   // All ranks have arrived. A direct call starts before that, any other operation afterwards.
   std::atomic<bool> is_agreed{false};
@@ -39,6 +41,8 @@ struct OperationTimes {
     started.Set(now);
     is_agreed.store(true, std::memory_order_relaxed);
   }
+  // Returns the earliest time at which the stall timer may start, or max() if that is not known.
+  TimePoint EarliestStallStart() const { return is_speculative ? awaited.get() : TimePoint::min(); }
   // Returns for how long a thread had been waiting at `time`.
   Duration AwaitedUntil(TimePoint time) const {
     const TimePoint since = awaited.get();

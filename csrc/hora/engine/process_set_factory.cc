@@ -110,6 +110,9 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
                            .stall_warning = options.config.stall_warning,
                            .stall_abort = options.config.stall_abort,
                            .global_ranks = options.global_ranks};
+  result.earliest_stall_start = [](const TensorEntry* entry) {
+    return entry->handle->times().EarliestStallStart();
+  };
   const std::string& advice = options.config.group.timeout_advice;
   if (!advice.empty()) result.stall_advice = advice;
   return result;

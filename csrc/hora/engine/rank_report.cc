@@ -178,14 +178,17 @@ void ReportWriter::AddOperation(const Operation& operation, const OperationTimes
                              : times.awaited.is_set()               ? R"("other")"
                                                                     : "null";
   if (!is_agreed) present_wait_ = std::max(present_wait_, times.AwaitedUntil(now_));
+  // The age of an awaited operation tells the analysis how long the rank may have been blocked.
+  const TimePoint since = times.awaited.is_set()
+                              ? std::max(operation.since, times.EarliestStallStart())
+                              : operation.since;
   pending.emplace(
       operation.since,
       fmt::format(R"({{"name":{},"kind":"{}","call":{},"age_s":{:.6f},"waiter":{},)"
                   R"("waited_s":{:.6f},"has_started":{},"waiting_for":{},"peer":{},"tag":{}}})",
                   JsonString(operation.name), operation.kind, operation.call,
-                  InSeconds(now_ - operation.since), waiter, InSeconds(times.AwaitedUntil(now_)),
-                  is_agreed, is_agreed ? "[]" : operation.waiting_for, operation.peer,
-                  operation.tag));
+                  InSeconds(now_ - since), waiter, InSeconds(times.AwaitedUntil(now_)), is_agreed,
+                  is_agreed ? "[]" : operation.waiting_for, operation.peer, operation.tag));
 }
 
 std::size_t ReportWriter::AddCollectives(ProcessSet& set, ByAge& pending) {

@@ -129,6 +129,7 @@ Negotiator::Negotiator(NegotiatorOptions options)
       limits_(options.stall_warning, options.stall_abort),
       global_ranks_(std::move(options.global_ranks)),
       stall_advice_(std::move(options.stall_advice)),
+      earliest_stall_start_(std::move(options.earliest_stall_start)),
       contributors_(ContributorsOf(position_)),
       max_batch_bytes_(options.max_batch_bytes),
       seen_by_(contributors_.size()),

@@ -32,6 +32,9 @@ struct NegotiatorOptions {
   SharedTimeout stall_abort = std::chrono::seconds(300);
   RankMap global_ranks;                                            // for errors
   std::string stall_advice = "increase HORA_STALL_ABORT_SECONDS";  // the remedy in stall errors
+  // Returns the time before which the stall timer of a pending entry does not start. It may return
+  // TimePoint::max() until it knows that time. If empty, all timers start at the submission.
+  std::function<TimePoint(const TensorEntry*)> earliest_stall_start;
 };
 
 // The output of the negotiator. For each agreement in turn, the caller sends the messages and then
@@ -165,6 +168,7 @@ class Negotiator {
   void RenewJoin();
 
   void RenewCalls(std::span<const ReadyOp> agreed);
+  TimePoint StallStartOf(const PendingSubmissions::Record& record, TimePoint now) const;
   void ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe, TimePoint now);
   void HandleStallReport(StallReport report, TimePoint now);
   void AdvanceStalls(TimePoint now);
@@ -189,6 +193,7 @@ class Negotiator {
   StallLimits limits_;
   RankMap global_ranks_;
   std::string stall_advice_;
+  std::function<TimePoint(const TensorEntry*)> earliest_stall_start_;
   std::vector<RankRange> contributors_;
   const std::size_t max_batch_bytes_;
   std::vector<std::uint64_t> seen_by_;  // per contributor: its latest agreements_seen

@@ -58,9 +58,16 @@ void Negotiator::RestartCallTimers(const std::function<TimePoint(TimePoint)>& st
   if (oldest != nullptr) pending_.RenewWithPrefix(kCallNamePrefix, start_of(oldest->since));
 }
 
+TimePoint Negotiator::StallStartOf(const PendingSubmissions::Record& record, TimePoint now) const {
+  if (!earliest_stall_start_) return record.since;
+  return std::max(record.since, std::min(earliest_stall_start_(record.entry), now));
+}
+
 void Negotiator::Tick(TimePoint now) {
   if (failed() || closed()) return;
   now_ = now;
+  // A timer that starts later is corrected here, which is before it can have any effect.
+  pending_.Delay([&](const auto& record) { return StallStartOf(record, now); });
   const auto* first = FirstToTimeOut();
   if (first != nullptr && !is_root() && RootAbortDeadline(*first) <= now) {
     const double seconds = Seconds(now - first->since);
@@ -152,7 +159,7 @@ void Negotiator::ReportStall(const PendingSubmissions::Record& record, std::uint
   HandleStallReport({.name = record.name,
                      .kind = record.kind,
                      .ranks = RankSet::Of(position_.rank),
-                     .waited_ms = ToWireMilliseconds(now - record.since),
+                     .waited_ms = ToWireMilliseconds(now - StallStartOf(record, now)),
                      .probe = probe,
                      .timeout_ms = ToWireMilliseconds(timeout),
                      .call = record.call},

@@ -54,6 +54,21 @@ void PendingSubmissions::RenewWithPrefix(std::string_view prefix, TimePoint now)
   }
 }
 
+// A delayed record counts as unreported, so it follows all reported ones.
+void PendingSubmissions::Delay(const std::function<TimePoint(const Record&)>& start_of) {
+  for (Position next = records_.begin(); next != none_;) {
+    const Position record = next++;
+    const TimePoint start = start_of(*record);
+    if (start <= record->since) continue;
+    Unlink(record);
+    Position place = none_;
+    while (place != unreported_ && std::prev(place)->since > start) --place;
+    record->since = place == records_.begin() ? start : std::max(start, std::prev(place)->since);
+    records_.splice(place, free_, record);
+    if (unreported_ == place) unreported_ = record;
+  }
+}
+
 void PendingSubmissions::Postpone(Duration delay) {
   for (Record& record : records_) record.since += delay;
 }

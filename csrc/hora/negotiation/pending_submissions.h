@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <list>
 #include <string>
 #include <string_view>
@@ -45,6 +46,8 @@ class PendingSubmissions {
   void Renew(const std::string& name, TimePoint now);
   // Does the same for all operations whose name has the prefix, except for very recent ones.
   void RenewWithPrefix(std::string_view prefix, TimePoint now);
+  // Moves the submission time of each record to the result of `start_of`, if that is later.
+  void Delay(const std::function<TimePoint(const Record&)>& start_of);
   void Postpone(Duration delay);  // adds to all submission times
   const Record* Find(const std::string& name, int slot) const { return At(Locate(name, slot)); }
   void Clear();

@@ -46,6 +46,49 @@ TEST(Stall, EveryRankReceivesOneSummaryOfTheMissingRanks) {
   }
 }
 
+TEST(Stall, TimerOfASpeculativeOperationStartsWhenARankWaits) {
+  for (const int waiter : {0, 3}) {
+    // The entry of a rank is the time at which it began to wait.
+    std::vector<TimePoint> awaited(4, TimePoint::max());
+    NegotiatorOptions options = Limits();
+    options.earliest_stall_start = [](const TensorEntry* entry) {
+      return *reinterpret_cast<const TimePoint*>(entry);
+    };
+    NegotiatorTree tree(4, options);
+    for (const int rank : {0, 1, 3}) {
+      TimePoint* const entry = &awaited[static_cast<std::size_t>(rank)];
+      tree[rank].Submit(Allreduce("x"), tree.now(), reinterpret_cast<TensorEntry*>(entry));
+    }
+    tree.Advance(seconds(1004));
+    awaited[static_cast<std::size_t>(waiter)] = tree.now();
+    tree.Advance(seconds(9));
+    EXPECT_TRUE(tree.outcome(0).stalled.empty());
+    tree.Advance(seconds(290));
+    ASSERT_EQ(tree.outcome(0).stalled.size(), 1u);
+    EXPECT_EQ(tree.outcome(0).stalled[0].waited_ms, 10250u);
+    EXPECT_TRUE(tree.outcome(0).failure.ok());
+    tree.Advance(seconds(2));
+    EXPECT_EQ(tree.outcome(0).failure.reason(), ErrorReason::kNeverSubmitted);
+    EXPECT_EQ(tree.outcome(0).failure.ranks(), RankSet::Of(2));
+  }
+}
+
+TEST(Stall, SpeculativeOperationDoesNotHideALaterOne) {
+  int speculative = 0;
+  NegotiatorOptions options = Limits();
+  options.earliest_stall_start = [](const TensorEntry* entry) {
+    return entry == nullptr ? TimePoint::min() : TimePoint::max();
+  };
+  NegotiatorTree tree(2, options);
+  tree[1].Submit(Allreduce("copy"), tree.now(), reinterpret_cast<TensorEntry*>(&speculative));
+  tree.Advance(seconds(5));
+  tree.Submit(1, Allreduce("forgotten"));
+  tree.Advance(seconds(301));
+  ASSERT_EQ(tree.outcome(0).stalled.size(), 1u);
+  EXPECT_EQ(tree.outcome(0).stalled[0].name, "forgotten");
+  EXPECT_EQ(tree.outcome(0).failure.reason(), ErrorReason::kNeverSubmitted);
+}
+
 TEST(Stall, AbortNamesACallThatTheRootHasNotMade) {
   NegotiatorTree tree(4, Limits(seconds(1), /*abort=*/seconds(5)));
   Request request = Allreduce("x");

@@ -57,6 +57,7 @@ void GradientCollector::OnGradient(std::size_t index) {
   if (++ready_ == 1) callbacks_.on_first_ready();
   if (sender_->overlap(index) == Overlap::kNone) return;
   const BucketScope buckets(settings_.uses_buckets);
+  const SpeculativeScope speculation(sender_->overlap(index) == Overlap::kCopy);
   if (!sender_->SendFromHook(index)) callbacks_.on_ready(index);
   // The backward pass is probably over once it has produced as many gradients as the previous one.
   // A wrong guess only splits a batch.

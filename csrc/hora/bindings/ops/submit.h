@@ -54,6 +54,22 @@ class BucketScope {
   const bool outer_;
 };
 
+// While a scope with `is_active` exists, its thread's operations are speculative; see
+// OperationTimes. The script may run a backward pass that no step follows, on only some ranks.
+class SpeculativeScope {
+ public:
+  explicit SpeculativeScope(bool is_active) : outer_(std::exchange(is_active_, is_active)) {}
+  ~SpeculativeScope() { is_active_ = outer_; }
+  SpeculativeScope(const SpeculativeScope&) = delete;
+  SpeculativeScope& operator=(const SpeculativeScope&) = delete;
+
+  static bool is_active() { return is_active_; }
+
+ private:
+  static inline thread_local bool is_active_ = false;
+  const bool outer_;
+};
+
 // Restarts the generated names of one process set, or of all sets. Every rank calls this at the
 // same point: when it enters a group, and after join(), when the ranks' counters may differ.
 void ResetAutoNames(std::optional<int> process_set);
