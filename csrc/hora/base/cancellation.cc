@@ -20,9 +20,11 @@ CancellationScope::~CancellationScope() { current_scope = nullptr; }
 
 Status CheckCancelled() {
   if (current_scope == nullptr) return Status::Ok();
-  Status& status = current_scope->status_;
-  if (status.ok()) status = current_scope->check_();
-  return status;
+  // The check may run a signal handler, whose own blocking calls must not run the check again.
+  CancellationScope* const scope = std::exchange(current_scope, nullptr);
+  if (scope->status_.ok()) scope->status_ = scope->check_();
+  current_scope = scope;
+  return scope->status_;
 }
 
 TimePoint NextCancellationCheck(TimePoint deadline) {

@@ -9,7 +9,7 @@
 namespace hora {
 
 // Installs a cancellation check for this thread. Blocking waits call the check periodically; once
-// the check has failed, every wait returns its error. Scopes must not be nested.
+// the check has failed, every wait returns its error. Only the check may nest another scope.
 class CancellationScope {
  public:
   explicit CancellationScope(std::function<Status()> check);

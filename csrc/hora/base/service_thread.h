@@ -2,6 +2,7 @@
 //
 // A rank may run these threads, some of which Python starts. Their names begin with "hora-".
 //   progress    runs the operations that have no waiter; one per process set in use
+//   handoff     finishes a transfer whose waiter has returned
 //   sets        starts a set that another local rank has started
 //   liveness    watches the sockets of local ranks
 //   network     connects, sends heartbeats, and moves and reduces data while no caller polls
@@ -23,8 +24,7 @@
 //   timeline    writes the trace
 //   loader      prefetches data
 //   parameters  runs a parameter server
-// Unnamed threads write elastic checkpoints, run a forked child's exit hooks, or serve Ray, Spark
-// or tf.data.
+// Unnamed threads write commits, run a forked child's exit hooks, or serve Ray, Spark or tf.data.
 #pragma once
 
 #include <pthread.h>

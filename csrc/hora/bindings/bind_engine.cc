@@ -21,6 +21,7 @@
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/python/lost_results.h"
 #include "hora/bindings/python/main_thread_stack.h"
+#include "hora/bindings/python/signals.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/engine/start_engine.h"
 
@@ -67,8 +68,9 @@ int DeriveGroup(int parent, std::uint64_t key, const std::vector<int>& job_ranks
   }
   Config config = ConfigOfGroup(timeout_s, std::move(global_ranks), defaults);
   const std::shared_ptr<Engine> source = EngineOf(parent);
-  Engine::Owner engine =
-      CallWithoutGil([&] { return source->Derive(key, job_ranks, std::move(config)); });
+  Result<Engine::Owner> derived;
+  CallInterruptibly([&] { derived = source->Derive(key, job_ranks, std::move(config)); });
+  Engine::Owner engine = ValueOrRaise(std::move(derived));
   UseTorchAllocator(engine->device());
   return InstallGroup(std::move(engine));
 }
@@ -82,12 +84,12 @@ std::vector<int> HostsOfJob(int group) {
 
 void ShutDown(std::shared_ptr<Engine> engine) {
   if (engine == nullptr) return;
-  {
-    const GilRelease release;  // engine threads take the GIL to allocate GPU outputs
+  // Releases the GIL, which engine threads take to allocate GPU outputs.
+  CallInterruptibly([&] {
     // Leak the engine if a stuck thread still uses it.
     if (!engine->Shutdown().ok()) static_cast<void>(new std::shared_ptr<Engine>(engine));
     engine.reset();
-  }
+  });
   ReleaseFinishedOrphans();
 }
 
@@ -111,7 +113,7 @@ Status WaitForDevice(Engine& engine) {
   return lost;
 }
 
-// Engine::Shutdown also waits for the GPU, but a signal cannot interrupt it.
+// Engine::Shutdown also waits for the GPU, but does not tell the peers about an interruption.
 void ShutDownJob() {
   SetPythonJob({});
   std::shared_ptr<Engine> engine = RemoveEngine();
@@ -131,16 +133,15 @@ void ShutDownJob() {
 
 void WaitForReturnedCalls(int group, double seconds) {
   const std::shared_ptr<ProcessSet> set = EngineOf(group)->Find(0).value();
-  const GilRelease release;
-  set->WaitForReturnedCalls(Now() + FromSeconds(seconds));
+  CallInterruptibly([&] { set->WaitForReturnedCalls(Now() + FromSeconds(seconds)); });
 }
 
 // Returns false if operations are still pending after `seconds`.
 bool WaitForGpu(int group, double seconds) {
   const std::shared_ptr<Engine> engine = EngineOf(group);
   if (!engine->device().index()) return true;
-  const Status status =
-      WithoutGil([&] { return engine->global().WaitUntilIdle(Now() + FromSeconds(seconds)); });
+  Status status;
+  CallInterruptibly([&] { status = engine->global().WaitUntilIdle(Now() + FromSeconds(seconds)); });
   if (status.code() == StatusCode::kTimeout) return false;
   RaiseIfError(status);
   return true;
@@ -186,8 +187,9 @@ void BindGroups(py::module_& module) {
   module.def(
       "leave_group",
       [](int group) {
-        ShutDown(RemoveGroup(group));
+        std::shared_ptr<Engine> engine = RemoveGroup(group);
         ResetAutoNames(group);
+        ShutDown(std::move(engine));
       },
       py::arg("group"));
   module.def(

@@ -16,6 +16,7 @@
 #include "hora/bindings/ops/options_object.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/bindings/python/signals.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/engine/job_config.h"
 #include "hora/observe/time_account.h"
@@ -90,8 +91,7 @@ class PyParameterClient {
                            .staleness = SaturateToUint32(staleness),
                            .damps = damps ? 1u : 0u,
                            .timeout_ms = SaturateToUint32(timeout_s * 1000)},
-                 .reconnect_timeout = ConfiguredConnectTimeout(),
-                 .interrupted = [] { return CheckPythonSignals({}); }}) {}
+                 .reconnect_timeout = ConfiguredConnectTimeout()}) {}
 
   void Exchange(std::uint64_t step, double weight, const std::vector<TensorTuple>& given,
                 const std::vector<py::object>& codecs, const std::vector<py::object>& residuals) {
@@ -141,14 +141,27 @@ class PyParameterClient {
     constexpr std::uint32_t kMax = std::numeric_limits<std::uint32_t>::max();
     return number < kMax ? static_cast<std::uint32_t>(number) : kMax;
   }
-  static void Call(auto&& call) {
-    const Status status = WithoutGil(call);
-    if (PyErr_Occurred() != nullptr) throw py::error_already_set();
+  void Call(auto&& call) {
+    if (std::exchange(is_in_call_, true)) {
+      Raise(
+          Status(StatusCode::kInvalidArgument,
+                 "parameter server: this worker is already waiting for the servers. Let a signal "
+                 "handler or another thread set a flag, and act on it after step() has returned"));
+    }
+    Status status;
+    try {
+      CallInterruptibly([&] { status = call(); });
+    } catch (...) {
+      is_in_call_ = false;
+      throw;
+    }
+    is_in_call_ = false;
     RaiseIfError(status);
     ProcessAccount::Instance().AddCalls(1, Now());  // `hora status` counts it as progress
   }
 
   ParameterClient client_;
+  bool is_in_call_ = false;  // guarded by the GIL
 };
 
 class PyParameterServer {

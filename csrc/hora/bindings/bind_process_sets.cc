@@ -13,6 +13,7 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/signals.h"
 
 namespace hora::bindings {
 namespace {
@@ -26,12 +27,16 @@ std::vector<Engine::SetPlan> Plan(const std::vector<std::vector<int>>& sets) {
 
 int Add(const Engine::SetPlan& plan) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  return CallWithoutGil([&] { return engine->AddProcessSet(plan); });
+  Result<int> id;
+  CallInterruptibly([&] { id = engine->AddProcessSet(plan); });
+  return ValueOrRaise(std::move(id));
 }
 
 void Remove(int id) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  CallWithoutGil([&] { return engine->RemoveProcessSet(id); });
+  Status status;
+  CallInterruptibly([&] { status = engine->RemoveProcessSet(id); });
+  RaiseIfError(status);
 }
 
 // Creates no Python object under the store's lock: a garbage collection could free other residuals.

@@ -10,6 +10,7 @@
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/python/main_thread_stack.h"
+#include "hora/bindings/python/signals.h"
 #include "hora/membership/reporting/collect.h"
 
 namespace hora::bindings {
@@ -20,8 +21,9 @@ namespace py = pybind11;
 py::list CollectReportTuples(double timeout_s, bool stacks,
                              const std::optional<std::vector<std::string>>& sockets) {
   const CollectOptions options{.timeout = FromSeconds(timeout_s), .with_stacks = stacks};
-  const Result<std::vector<CollectedReport>> reports = WithoutGil(
-      [&] { return sockets ? CollectReports(*sockets, options) : CollectReports(options); });
+  Result<std::vector<CollectedReport>> reports;
+  CallInterruptibly(
+      [&] { reports = sockets ? CollectReports(*sockets, options) : CollectReports(options); });
   py::list tuples;
   if (!reports && sockets) Raise(reports.error());
   if (!reports) return tuples;

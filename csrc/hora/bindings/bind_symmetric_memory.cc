@@ -4,10 +4,12 @@
 #include <cstddef>
 #include <memory>
 #include <string>
+#include <utility>
 
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/signals.h"
 #include "hora/bindings/tensor/dlpack_export.h"
 
 namespace hora::bindings {
@@ -18,7 +20,22 @@ namespace py = pybind11;
 std::shared_ptr<SymmetricMemory> Allocate(int process_set, std::size_t bytes,
                                           const std::string& description) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
-  return CallWithoutGil([&] { return engine->AllocateSymmetric(process_set, bytes, description); });
+  // The interrupted allocation holds the allocator's lock.
+  thread_local bool is_allocating = false;
+  if (std::exchange(is_allocating, true)) {
+    Raise(Status(StatusCode::kInvalidArgument,
+                 "symmetric memory: a signal handler has interrupted an allocation, and cannot "
+                 "start another one. Allocate after the handler has returned"));
+  }
+  Result<std::shared_ptr<SymmetricMemory>> memory;
+  try {
+    CallInterruptibly([&] { memory = engine->AllocateSymmetric(process_set, bytes, description); });
+  } catch (...) {
+    is_allocating = false;
+    throw;
+  }
+  is_allocating = false;
+  return ValueOrRaise(std::move(memory));
 }
 
 }  // namespace

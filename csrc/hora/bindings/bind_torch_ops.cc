@@ -14,6 +14,7 @@
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/explanations.h"
+#include "hora/bindings/python/signals.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/tensor/stream_sync.h"
 #include "hora/torch_ops/engine_api.h"
@@ -96,7 +97,7 @@ void RecordWrappedError(const Status& status, const std::string& message) {
 }
 
 // Returns early if a signal handler raises. The exception cannot propagate through LibTorch, so it
-// becomes the error message; a KeyboardInterrupt is raised again when Python resumes.
+// becomes the error message; KeyboardInterrupt and SystemExit are raised again when Python resumes.
 void WaitFor(ProcessSet& set, Operation& operation) {
   const Handle& handle = *operation.handle;
   try {
@@ -105,7 +106,11 @@ void WaitFor(ProcessSet& set, Operation& operation) {
     RecordWrappedError(handle.status(), operation.error);
   } catch (const py::error_already_set& raised) {
     operation.error = fmt::format("'{}' was interrupted: {}", handle.name(), raised.what());
-    if (raised.matches(PyExc_KeyboardInterrupt)) PyErr_SetInterrupt();
+    if (raised.matches(PyExc_KeyboardInterrupt)) {
+      PyErr_SetInterrupt();
+    } else if (!raised.matches(PyExc_Exception)) {
+      RaiseAgainInMainThread(raised);
+    }
     return;
   }
   if (operation.device == nullptr) return;

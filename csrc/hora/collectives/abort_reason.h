@@ -6,6 +6,7 @@
 #include <functional>
 
 #include "hora/base/clock.h"
+#include "hora/base/handoff.h"
 #include "hora/base/status.h"
 
 namespace hora {
@@ -15,7 +16,10 @@ namespace hora {
 inline Status WaitForAbortReason(const std::function<Status()>& abort_reason) {
   const TimePoint deadline = Now() + std::chrono::seconds(1);
   Status status;
-  while (abort_reason && (status = abort_reason()).ok() && Now() < deadline) poll(nullptr, 0, 1);
+  while (abort_reason && (status = abort_reason()).ok() && Now() < deadline) {
+    HandOffIfDue();
+    poll(nullptr, 0, 1);
+  }
   return status;
 }
 

@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "hora/base/cancellation.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/negotiation/error_format.h"
@@ -16,13 +17,20 @@ Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<H
   if (!status.ok()) return status;
   // The stall detector normally fires first. The entry's memory is in use until the handle is done.
   const TimePoint deadline = Now() + 2 * timeout;
+  const int rank = set.global_ranks().Of(set.rank());
   while (!handle->done()) {
-    if (set.Wait(*handle, deadline) != WakeReason::kDeadline) continue;
-    set.Abort(set.global_ranks().Of(set.rank()),
-              Error(StatusCode::kStalled,
-                    "rank {} timed out waiting for the other ranks in '{}'. Make the same calls in "
-                    "the same order on every rank",
-                    set.global_ranks().Of(set.rank()), handle->name()));
+    if (set.Wait(*handle, NextCancellationCheck(deadline)) == WakeReason::kWoken) break;
+    if (!CheckCancelled().ok()) {
+      // The other ranks would wait in the caller's next collective.
+      set.Abort(rank, Error(StatusCode::kPeerFailed, "rank {} was interrupted in '{}'", rank,
+                            handle->name())
+                          .WithReason(ErrorReason::kPeerExited, RankSet::Of(rank)));
+    } else if (Now() >= deadline) {
+      set.Abort(rank, Error(StatusCode::kStalled,
+                            "rank {} timed out waiting for the other ranks in '{}'. Make the same "
+                            "calls in the same order on every rank",
+                            rank, handle->name()));
+    }
   }
   return handle->status();
 }

@@ -182,7 +182,10 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline, TimePoint 
   times.awaited.Set(now);
   BlockedTime& blocked = ProcessAccount::Instance().blocked;
   blocked.Begin(now);
-  const WakeReason reason = WorkUntilDone(handle, deadline);
+  const WakeReason reason = handoffs_.Run(&handle, deadline, now, [this, &handle, deadline] {
+    const std::shared_ptr<const Handle> owner = handle.shared_from_this();  // outlives a handoff
+    return WorkUntilDone(handle, deadline);
+  });
   const TimePoint end = Now();
   blocked.End(end);
   ProcessAccount::Instance().SampleIfDue();
@@ -190,7 +193,7 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline, TimePoint 
   if (times.started.is_set() && !times.is_direct) {
     account_.AddTransfer(end - std::max(now, times.started.get()));
   }
-  return reason;
+  return handle.done() ? WakeReason::kWoken : reason;
 }
 
 WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
@@ -224,7 +227,7 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
   }
   waiters.fetch_sub(1);
   WakeBackgroundThread();
-  return handle.done() ? WakeReason::kWoken : reason;
+  return reason;
 }
 
 // Does one step of work on a waiting thread.
@@ -298,7 +301,8 @@ void ProcessSet::RunBulk(const std::function<bool()>& should_stop) {
 Status ProcessSet::YieldToUrgent() {
   if (HasWork()) TryProgress();
   if (urgent_waiters_.load() != 0) YieldCore();
-  return is_running() ? Status::Ok() : board_->abort_status();
+  // Leave may hold the progress lock, so no thread may have noticed an abort yet.
+  return is_running() && !board_->aborted() ? Status::Ok() : board_->abort_status();
 }
 
 void ProcessSet::RunInBackground(std::stop_token stop) {

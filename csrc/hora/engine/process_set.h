@@ -11,6 +11,7 @@
 #include <thread>
 #include <vector>
 
+#include "hora/base/handoff.h"
 #include "hora/base/mutex.h"
 #include "hora/base/status.h"
 #include "hora/engine/call_sequence.h"
@@ -35,6 +36,7 @@ namespace hora {
 // Waiting threads do the work: Wait takes the progress lock, negotiates, and runs urgent (non-bulk)
 // operations. A thread that waits for a bulk operation also runs the bulk lane. The background
 // thread only handles asynchronous work that has no waiter, and sleeps while nothing is pending.
+// A waiter whose deadline passes in a lane hands its work to a new thread; see HandoffRunner.
 class ProcessSet {
  public:
   static constexpr Duration kShutdownTimeout = std::chrono::seconds(2);
@@ -78,7 +80,8 @@ class ProcessSet {
   void Flush();
 
   // Makes progress until the handle is done (kWoken), the deadline passes (kDeadline), or a signal
-  // arrives (kInterrupted). The caller may retry after a signal.
+  // arrives (kInterrupted). The caller may retry after a signal. The operation continues and uses
+  // its memory until the handle is done. A std::shared_ptr must own the handle.
   WakeReason Wait(const Handle& handle, TimePoint deadline, TimePoint now = Now());
 
   // Send and Receive start a point-to-point transfer of host memory, which is in use until the
@@ -144,7 +147,8 @@ class ProcessSet {
 
   // Leaves the set. Running operations finish first, also on the GPU; those not agreed within
   // `timeout` fail with kShutDown on all ranks. Afterwards the set uses neither the board nor the
-  // GPU. Idempotent, but must not be called concurrently.
+  // GPU. Idempotent, but must not be called concurrently. A CancellationScope ends the waits of
+  // Leave, WaitUntilIdle and WaitForReturnedCalls, and Leave then aborts the unfinished operations.
   //
   // Fails with kStalled if a thread is still in a lane a few seconds after the abort. The set then
   // rejects submissions, pending handles stay pending, and neither the set nor anything it uses may
@@ -195,7 +199,9 @@ class ProcessSet {
   void CollectSubmissions(const std::stop_token& stop);
   Status LeaveGroup(Duration timeout);
   bool LockBefore(Mutex& mutex, TimePoint deadline) HORA_TRY_ACQUIRE(true, mutex);
+  bool HasWorkToFinish() const { return has_open_handles() ? IsBusy() : p2p_.is_sending(); }
   void FinishWork(TimePoint deadline);
+  WakeReason WorkUntilIdle(TimePoint deadline);
   Status ReportStuckThread(const Status& cause);
   int global_rank() const { return options_.global_ranks.Of(options_.rank); }
 
@@ -229,6 +235,7 @@ class ProcessSet {
   std::atomic<bool> watching_{false};             // the background thread polls the device
   std::atomic<TimePoint> background_wakes_at_{};  // the tick that its sleep lasts until
   TimePoint next_device_poll_{};                  // background thread only
+  HandoffRunner handoffs_;  // the key is the awaited handle, or this set for FinishWork
   Mutex start_mutex_;
   std::atomic<bool> is_started_{false};
   std::jthread background_ HORA_GUARDED_BY(start_mutex_);  // declared last: uses all fields above

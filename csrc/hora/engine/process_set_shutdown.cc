@@ -1,6 +1,7 @@
 // The failure and shutdown paths of ProcessSet.
 #include <algorithm>
 
+#include "hora/base/cancellation.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
@@ -115,7 +116,8 @@ bool ProcessSet::WaitForDevice(TimePoint deadline) {
 }
 
 void ProcessSet::WaitForReturnedCalls(TimePoint deadline) {
-  while (queue_.unconfirmed() != 0 && has_open_handles() && Now() < deadline) {
+  while (queue_.unconfirmed() != 0 && has_open_handles() && Now() < deadline &&
+         CheckCancelled().ok()) {
     FinishWork(Now() + kShutdownPollInterval);
   }
 }
@@ -124,6 +126,7 @@ Status ProcessSet::Leave(Duration timeout) {
   if (state_.load() == State::kLeft) return Status::Ok();
   if (Status status = LeaveGroup(timeout); !status.ok()) return status;
   state_.store(State::kLeft);
+  handoffs_.Join();
   if (options_.network != nullptr) options_.network->OnFirstMessage(nullptr);
   MutexLock lock(start_mutex_);
   const std::jthread stopped = std::move(background_);
@@ -134,7 +137,13 @@ Status ProcessSet::Leave(Duration timeout) {
 Status ProcessSet::LeaveGroup(Duration timeout) {
   WaitForReturnedCalls(TimePoint::max());  // they end at the group's timeout at the latest
   FinishWork(Now() + timeout);
-  WaitForDevice(TimePoint::max());  // peers have been told that these operations succeeded
+  const auto next_check = [] { return NextCancellationCheck(TimePoint::max()); };
+  // A transfer that FinishWork has begun may take longer than the timeout.
+  while (handoffs_.Await(this, next_check()) != WakeReason::kWoken && CheckCancelled().ok())
+    continue;
+  // Peers have been told that the operations on the GPU succeeded.
+  while (!WaitForDevice(next_check()) && CheckCancelled().ok()) continue;
+  if (state_.load() == State::kLeft) return Status::Ok();  // a signal handler has called Leave
   const Status cause = InProcessSet(
       options_.id, Error(StatusCode::kShutDown, "rank {} has {} with {} pending operation(s)",
                          global_rank(), options_.id == 0 ? "shut down" : "left", queue_.pending()));
@@ -171,11 +180,18 @@ bool ProcessSet::IsBusy() const {
 // Finishes this rank's submissions, which peers may already be executing.
 void ProcessSet::FinishWork(TimePoint deadline) {
   queue_.ReleaseBucket();
-  const auto can_finish = [&] { return has_open_handles() ? IsBusy() : p2p_.is_sending(); };
+  for (TimePoint now = Now(); HasWorkToFinish() && now < deadline; now = Now()) {
+    const TimePoint until = NextCancellationCheck(deadline);
+    handoffs_.Run(this, until, now, [this, until] { return WorkUntilIdle(until); });
+    if (!CheckCancelled().ok()) return;
+  }
+}
+
+WakeReason ProcessSet::WorkUntilIdle(TimePoint deadline) {
   const auto can_proceed = [&] {
-    return !can_finish() || (HasWork() && !progressing_.load()) || NeedsBulkRunner();
+    return !HasWorkToFinish() || (HasWork() && !progressing_.load()) || NeedsBulkRunner();
   };
-  while (can_finish() && Now() < deadline) {
+  while (HasWorkToFinish() && Now() < deadline) {
     if (Status status = bulk_.device().Check(); !status.ok()) Fail(status);
     if (SpinUntil(wait_policy_, can_proceed)) {
       if (!HasWork() || !TryProgress()) YieldCore();
@@ -186,6 +202,7 @@ void ProcessSet::FinishWork(TimePoint deadline) {
                          std::min(deadline, Now() + kShutdownPollInterval));
     }
   }
+  return HasWorkToFinish() ? WakeReason::kDeadline : WakeReason::kWoken;
 }
 
 // Shutdown cannot continue, because it would free memory that the stuck thread uses.

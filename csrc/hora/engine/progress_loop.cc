@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/base/logging.h"
 #include "hora/base/rank_loss.h"
 #include "hora/base/stop_detection.h"
@@ -376,6 +377,7 @@ Status ProgressLoop::FlushResponsesToChildren() {
     Status status =
         board_->Await(local_, wait_policy_, std::min(deadline, Now() + kFlushPollInterval), flush);
     if (status.code() != StatusCode::kTimeout) return status;
+    HandOffIfDue();
     if (Now() < warning) continue;
     Log(LogLevel::kWarning, global_rank(), format_message("are they stopped or busy?"));
     warning = TimePoint::max();

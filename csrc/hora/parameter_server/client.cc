@@ -8,6 +8,7 @@
 #include <unordered_map>
 #include <utility>
 
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 #include "hora/kernels/codec/encoded_tensor.h"
 #include "hora/net/connect.h"
@@ -19,7 +20,7 @@
 namespace hora {
 namespace {
 
-constexpr Duration kInterruptCheckInterval = std::chrono::seconds(1);
+constexpr Duration kTimeoutCheckInterval = std::chrono::seconds(1);
 // Extra time after the timeout to receive the server's error, which names the late workers.
 constexpr Duration kReplyGracePeriod = std::chrono::seconds(5);
 // Retry the first handshake only briefly: a server with a different key always rejects it.
@@ -66,6 +67,7 @@ Status ParameterClient::Run(const PushMessage* push, std::uint64_t revision,
   push_ = push;
   revision_ = revision;
   AssignShards(tensors);
+  TimePoint check_at = NextCancellationCheck(Now() + kTimeoutCheckInterval);
   Status status;
   while (status.ok()) {
     bool is_complete = true;
@@ -84,7 +86,7 @@ Status ParameterClient::Run(const PushMessage* push, std::uint64_t revision,
     }
     if (!status.ok()) break;
     if (is_complete) return Status::Ok();
-    if (!has_lost) status = Wait();
+    if (!has_lost) status = Wait(check_at);
   }
   for (Link& link : links_) link.stream.reset();  // their pending replies would be stale
   return status;
@@ -141,16 +143,7 @@ void ParameterClient::EncodePush(ShardRequest& shard) const {
 // Blocks until the server is reachable. Meanwhile, replies of other servers queue in their sockets.
 Status ParameterClient::Connect(Link& link) {
   const TimePoint deadline = link.lost_at.value_or(Now()) + options_.reconnect_timeout;
-  const auto dial = [&]() -> Result<UniqueFd> {
-    for (;;) {
-      if (Status status = options_.interrupted(); !status.ok()) {
-        return Fail(WithPeerName(link.address.ToString(), status));
-      }
-      const TimePoint until = std::min(deadline, Now() + kInterruptCheckInterval);
-      Result<UniqueFd> socket = Dial(link.address, until);
-      if (socket || Now() < until || until == deadline) return socket;
-    }
-  };
+  const auto dial = [&] { return Dial(link.address, deadline); };
   const Handshake::Options handshake{
       .role = Handshake::Role::kDialer,
       .security_mode = options_.security_mode.value_or(DefaultSecurityMode(link.address)),
@@ -295,16 +288,18 @@ Frame ParameterClient::EncodeSeed(const Link& link, std::uint64_t key) const {
                    .data = data});
 }
 
-Status ParameterClient::Wait() {
+// Checks for cancellation at `check_at`, even if data keeps arriving, and advances that time.
+Status ParameterClient::Wait(TimePoint& check_at) {
   std::vector<pollfd> watched;
   for (const Link& link : links_) {
     if (link.unanswered == 0) continue;
     const int events = POLLIN | (link.stream->is_sending() ? POLLOUT : 0);
     watched.push_back({link.stream->fd(), static_cast<short>(events), 0});
   }
-  const int count =
-      poll(watched.data(), watched.size(), PollTimeoutMs(Now() + kInterruptCheckInterval));
-  return count > 0 ? Status::Ok() : options_.interrupted();
+  const int count = poll(watched.data(), watched.size(), PollTimeoutMs(check_at));
+  if (count > 0 && Now() < check_at) return Status::Ok();
+  check_at = NextCancellationCheck(Now() + kTimeoutCheckInterval);
+  return CheckCancelled();
 }
 
 void ParameterClient::Notify(const ServerMessage& message) {

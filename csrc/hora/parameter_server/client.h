@@ -2,7 +2,6 @@
 #pragma once
 
 #include <cstdint>
-#include <functional>
 #include <optional>
 #include <span>
 #include <vector>
@@ -33,6 +32,7 @@ struct SharedTensor {
 // restarted) and resends unanswered requests; the server applies each push only once.
 // Calls block. Not thread-safe. Errors name the server, or
 // the workers that stall the others.
+// A CancellationScope ends the waits.
 class ParameterClient {
  public:
   struct Options {
@@ -42,8 +42,6 @@ class ParameterClient {
     int rank = -1;
     JoinMessage group;
     Duration reconnect_timeout = std::chrono::seconds(30);
-    // Called about once a second during a wait, and after a signal. An error ends the wait.
-    std::function<Status()> interrupted = [] { return Status::Ok(); };
   };
 
   explicit ParameterClient(Options options);
@@ -84,7 +82,7 @@ class ParameterClient {
   Status HandleReply(Link& link, const ShardMessage& message);
   Frame EncodeRequest(const Link& link, std::uint64_t key) const;
   Frame EncodeSeed(const Link& link, std::uint64_t key) const;
-  Status Wait();
+  Status Wait(TimePoint& check_at);
 
   const Options options_;
   const KeySharding sharding_;

@@ -67,7 +67,7 @@ struct Outcome {
 };
 
 // The engine completes a handle, and any thread may poll it. Results are valid only once done().
-class Handle {
+class Handle : public std::enable_shared_from_this<Handle> {
  public:
   explicit Handle(std::string name) : name_(std::move(name)) {}
 

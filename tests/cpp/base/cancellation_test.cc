@@ -25,5 +25,17 @@ TEST(CheckCancelled, RunsTheCheckUntilItFails) {
   EXPECT_TRUE(CheckCancelled().ok());
 }
 
+TEST(CheckCancelled, CheckMayWaitInItsOwnScope) {
+  int calls = 0;
+  const CancellationScope outer([&calls] {
+    EXPECT_TRUE(CheckCancelled().ok());
+    const CancellationScope inner([] { return Status(StatusCode::kShutDown, "inner"); });
+    EXPECT_EQ(CheckCancelled().message(), "inner");
+    return ++calls < 2 ? Status::Ok() : Status(StatusCode::kShutDown, "outer");
+  });
+  EXPECT_TRUE(CheckCancelled().ok());
+  EXPECT_EQ(CheckCancelled().message(), "outer");
+}
+
 }  // namespace
 }  // namespace hora

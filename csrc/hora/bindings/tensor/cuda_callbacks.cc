@@ -3,6 +3,7 @@
 #include <cstdint>
 
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/base/logging.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
@@ -17,7 +18,9 @@ namespace py = pybind11;
 struct DropTensor {
   PyObject* tensor;
   void operator()(std::byte*) const noexcept {
-    if (const GilAcquire gil; gil.ok()) Py_DECREF(tensor);
+    CallOnThreadStack([this] {
+      if (const GilAcquire gil; gil.ok()) Py_DECREF(tensor);
+    });
   }
 };
 
@@ -80,7 +83,14 @@ DeviceStream CurrentStream(StreamQuery query, int device) {
 }
 
 void UseTorchAllocator(DeviceContext& device) {
-  if (GetCudaCallbacks().allocate) device.SetAllocator(AllocateTensor, EmptyCache);
+  if (!GetCudaCallbacks().allocate) return;
+  device.SetAllocator(
+      [](int index, std::size_t bytes, DeviceStream stream) {
+        Result<std::shared_ptr<std::byte>> memory;
+        CallOnThreadStack([&] { memory = AllocateTensor(index, bytes, stream); });
+        return memory;
+      },
+      [](int index) { CallOnThreadStack([index] { EmptyCache(index); }); });
 }
 
 py::handle TensorOf(const std::shared_ptr<std::byte>& memory) {

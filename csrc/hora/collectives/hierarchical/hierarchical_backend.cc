@@ -1,12 +1,14 @@
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 
 #include <algorithm>
+#include <atomic>
 #include <exception>
 #include <thread>
 #include <utility>
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/base/service_thread.h"
 #include "hora/base/wait.h"
 #include "hora/collectives/check_call.h"
@@ -83,15 +85,21 @@ Status HierarchicalBackend::RunAcross(std::span<CollectiveCall> calls) {
   if (used.size() == 1) return across_[used[0]]->Execute(calls[used[0]]);
   const ThreadPolling::Pause pause;  // this thread does not poll while it joins the others
   std::vector<Status> statuses(calls.size());
+  std::atomic<std::uint32_t> running(static_cast<std::uint32_t>(used.size() - 1));
   std::vector<std::jthread> threads;
   for (const std::size_t i : std::span(used).subspan(1)) {
     threads.push_back(
         StartServiceThread("hora-column", [&, i, is_background = IsBackgroundThread()] {
           if (is_background) MarkBackgroundThread();
           statuses[i] = ExecuteWithoutThrowing(*across_[i], calls[i]);
+          if (running.fetch_sub(1) == 1) FutexWakeAll(running);
         }));
   }
   statuses[used[0]] = across_[used[0]]->Execute(calls[used[0]]);
+  for (std::uint32_t count = running.load(); count != 0; count = running.load()) {
+    FutexWait(running, count, NextHandoff(TimePoint::max()));
+    HandOffIfDue();
+  }
   threads.clear();
   const auto failed = std::ranges::find_if_not(statuses, &Status::ok);
   return failed == statuses.end() ? Status::Ok() : *failed;

@@ -114,6 +114,7 @@ MpiGroup::MpiGroup(const hora_plugin_group& group)
     : timeout_(group.timeout_ms),
       rank_(group.rank),
       size_(group.size),
+      on_wait_(group.on_wait),
       process_(MpiProcess::Instance()) {
   process_.Run(Once([&] { CheckRanks(group); }));
   StoreBarrier(group);
@@ -160,7 +161,7 @@ void MpiGroup::Complete(const Begin& begin) {
     return done != 0;
   };
   try {
-    process_.Run(step);
+    process_.Run(step, on_wait_);
   } catch (...) {
     failed_ = true;
     MpiProcess::RecordFailure();

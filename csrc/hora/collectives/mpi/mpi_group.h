@@ -54,6 +54,7 @@ class MpiGroup {
   const std::chrono::milliseconds timeout_;
   const int rank_;
   const int size_;
+  void (*const on_wait_)();  // see hora_plugin_group
   MpiProcess& process_;
   MPI_Comm communicator_ = MPI_COMM_NULL;
   std::atomic<bool> aborted_{false};

@@ -115,11 +115,18 @@ void MpiProcess::KeepUntilExit(std::vector<std::byte> buffer) {
   kept_buffers_.push_back(std::move(buffer));
 }
 
-void MpiProcess::Run(Step step) {
+void MpiProcess::Run(Step step, void (*on_wait)()) {
+  constexpr auto kWaitInterval = std::chrono::milliseconds(10);
   ++runs_;
-  if (!thread_multiple_) return Post(std::move(step)).get();  // the step has its own deadline
+  if (!thread_multiple_) {
+    std::future<void> done = Post(std::move(step));  // the step has its own deadline
+    while (done.wait_for(kWaitInterval) != std::future_status::ready) on_wait();
+    return done.get();
+  }
   for (int polls = 0; !step(); ++polls) {
-    if (polls > kSpinPolls) sched_yield();
+    if (polls <= kSpinPolls) continue;
+    on_wait();
+    sched_yield();
   }
 }
 

@@ -44,8 +44,9 @@ class MpiProcess {
   // Returns the reason why MPI cannot be initialized in this process, or "" if it can.
   static std::string UnavailableReason();
 
-  // Calls `step` until it returns true or throws.
-  void Run(Step step);
+  // Calls `step` until it returns true or throws. Calls `on_wait` regularly if that takes long.
+  void Run(
+      Step step, void (*on_wait)() = [] {});
   // Adds `change` (1 or -1) to the number of live groups.
   void AdjustGroupCount(int change);
   // Disables MPI_Finalize at exit.

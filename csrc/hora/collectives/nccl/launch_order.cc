@@ -18,6 +18,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/base/logging.h"
 
 namespace hora {
@@ -94,6 +95,7 @@ Status AcquireOnAllRanks(LaunchLock& lock, DeviceRuntime& runtime, CollectiveBac
     if (waited >= kLockWarningDelay && std::exchange(should_warn, false)) {
       Log(LogLevel::kWarning, group.global_ranks.Of(0), DescribeLockWait(group, *attempt, waited));
     }
+    HandOffIfDue();
     if (!group.preemption.yield) continue;
     if (Status status = group.preemption.yield(); !status.ok()) return status;
   }

@@ -4,6 +4,7 @@
 #include <optional>
 
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/base/stop_detection.h"
 #include "hora/collectives/abort_reason.h"
 #include "hora/net/transport/thread_polling.h"
@@ -28,7 +29,7 @@ void SleepUntil(const EndpointWaiterOptions& options, const std::function<bool()
   const auto must_wake = [&] {
     return has_work() || IsPreempted(options) || !AbortReason(options).ok();
   };
-  options.bell->SleepUnless(must_wake, Sleep::kWaiting, deadline);
+  options.bell->SleepUnless(must_wake, Sleep::kWaiting, NextHandoff(deadline));
 }
 
 }  // namespace
@@ -79,10 +80,12 @@ Status AwaitEndpoint(const EndpointWaiterOptions& options, const std::function<b
     if (Status status = AbortReason(options); !status.ok()) return status;
     if (outcome == WaitStep::kProgress) {
       deadline = TimePoint::max();
+      HandOffIfDue();
     } else if (!is_active && spins && spin.Take()) {
       continue;
     } else {
       const TimePoint now = Now();
+      if (NextHandoff(now) < now) HandOffIfDue();
       if (WasStopped(deadline, now)) deadline = TimePoint::max();
       deadline = std::min(deadline, now + Duration(options.timeout));
       if (now >= deadline) return Status(StatusCode::kTimeout, "");

@@ -9,7 +9,7 @@
 extern "C" {
 #endif
 
-#define HORA_PLUGIN_ABI 2u
+#define HORA_PLUGIN_ABI 3u
 
 /* The values are hora's DType and ReduceOp (tensor/dtype.h, tensor/reduce_op.h). */
 typedef struct hora_plugin_element {
@@ -46,6 +46,9 @@ typedef struct hora_plugin_group {
   void* store;
   int (*set)(void* store, const char* key, const void* value, size_t bytes, hora_plugin_error*);
   int (*get)(void* store, const char* key, void* value, size_t* bytes, hora_plugin_error*);
+  /* A plugin that waits without the links calls this regularly from the waiting operation. The call
+     may return on another thread. It stays valid after `create`. */
+  void (*on_wait)(void);
 } hora_plugin_group;
 
 /* Functions return 0, or nonzero with an error message. Sizes are 64-bit; the plugin splits calls

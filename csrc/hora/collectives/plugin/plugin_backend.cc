@@ -5,6 +5,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/collectives/abort_reason.h"
 #include "hora/collectives/check_call.h"
 #include "hora/collectives/plugin/plugin_communicator.h"
@@ -91,7 +92,8 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
             std::chrono::duration_cast<std::chrono::milliseconds>(options.timeout).count(), 1),
         .store = &context,
         .set = SetInStore,
-        .get = GetFromStore};
+        .get = GetFromStore,
+        .on_wait = HandOffIfDue};
     hora_plugin_error error{};
     if (plugin.functions->create(&group_options, &backend->group_, &error) != 0) {
       return Fail(Error(StatusCode::kPeerFailed,

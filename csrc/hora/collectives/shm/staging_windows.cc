@@ -7,6 +7,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/cpu_affinity.h"
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/base/prefetch.h"
 #include "hora/base/stop_detection.h"
 
@@ -21,6 +22,8 @@ constexpr std::size_t kShortCallChunks = 4;
 
 // Number of polls before a wait reads the clock.
 constexpr int kSpinPolls = 64;
+// A rank that never waits for its peers reads the clock once per this many steps.
+constexpr std::uint64_t kStepsPerHandoffCheck = 64;
 
 }  // namespace
 
@@ -94,6 +97,7 @@ Status StagingWindows::YieldToUrgent() {
 Status StagingWindows::Acquire(std::uint64_t step) {
   if (Status status = YieldToUrgent(); !status.ok()) return status;
   if (step < kWindowsPerRank) return Status::Ok();
+  if (step % kStepsPerHandoffCheck == 0) HandOffIfDue();
   const std::uint64_t released = step - kWindowsPerRank + 1;
   return AwaitPeers("release step", step - kWindowsPerRank, 0, size(), [&](int rank) {
     return rank == self() || peers_[static_cast<std::size_t>(rank)].HasReleased(released);
@@ -153,13 +157,16 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
   }
   // Ranks spin only if each has its own core. Move off this core if a lagging rank is using it.
   if (options_.wait.spins > 0 && cores_.IsTaken(CurrentCore(), next, last)) cores_.MoveToFreeCore();
-  TimePoint deadline = Now() + Duration(options_.timeout);
+  const TimePoint began = Now();
+  if (NextHandoff(began) < began) HandOffIfDue();
+  TimePoint deadline = began + Duration(options_.timeout);
   Status status;
-  while (status.ok()) {
-    status = board_->Await(self(), options_.wait, deadline,
-                           [&] { return all_ready() || ShouldYield(); });
-    if (status.code() == StatusCode::kTimeout && WasStopped(deadline, Now())) {
-      deadline = Now() + Duration(options_.timeout);
+  for (; status.ok(); HandOffIfDue()) {
+    const TimePoint until = NextHandoff(deadline);
+    status =
+        board_->Await(self(), options_.wait, until, [&] { return all_ready() || ShouldYield(); });
+    if (status.code() == StatusCode::kTimeout && (until < deadline || WasStopped(until, Now()))) {
+      if (until == deadline) deadline = Now() + Duration(options_.timeout);
       status = Status::Ok();
       continue;
     }

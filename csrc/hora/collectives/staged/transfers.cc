@@ -6,6 +6,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 
 namespace hora {
 namespace {
@@ -161,6 +162,7 @@ Status Transfers::Await(const StagingArea& area) {
     Status status = runtime_->Await(*area.used, std::min(deadline, now + kPollInterval));
     if (status.ok()) return status;
     if (status.code() != StatusCode::kTimeout) return WithContext(status);
+    HandOffIfDue();
     if (options_.abort_reason) {
       if (Status result = options_.abort_reason(); !result.ok()) return result;
     }

@@ -8,6 +8,7 @@
 #include "hora/base/check.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
+#include "hora/base/handoff.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
 #include "hora/collectives/hierarchical/columns.h"
@@ -302,6 +303,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
     exchange =
         ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.abort_reason);
   }
+  HandOffNow();  // the guards belong to one thread, and the creation waits for all ranks
   const DeviceGuard current(*opening.opened->runtime, opening.opened->index);
   if (!current.status().ok()) return current.status();
   const CaptureModeGuard capture_guard(*opening.opened->runtime);

@@ -11,6 +11,7 @@
 #include <cstring>
 #include <utility>
 
+#include "hora/base/cancellation.h"
 #include "hora/base/check.h"
 #include "hora/base/format.h"
 #include "hora/base/mutex.h"
@@ -117,16 +118,17 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
       links.BeginClose();
       links.AdvanceClose();
     });
-    {
+    do {
       Lock();
       MutexLock lock(mutex_, std::adopt_lock);
-      links_ended_.wait_until(lock, deadline,
-                              [&]() HORA_REQUIRES(mutex_) { return have_links_ended_; });
+      const TimePoint now = Now();
+      const bool lingers = now >= deadline;
+      if (lingers && (now >= deadline + linger || !links_.HasUndeliveredData())) break;
       // No event signals an acknowledgment.
-      while (!have_links_ended_ && Now() < deadline + linger && links_.HasUndeliveredData()) {
-        links_ended_.wait_for(lock, kLingerPollInterval);
-      }
-    }
+      const TimePoint until = NextCancellationCheck(lingers ? now + kLingerPollInterval : deadline);
+      const auto have_ended = [&]() HORA_REQUIRES(mutex_) { return have_links_ended_; };
+      if (links_ended_.wait_until(lock, until, have_ended)) break;
+    } while (CheckCancelled().ok());
     thread_.Stop();
     WithLinks([](LinkTable& links) { links.EndClose(); });
     const std::unique_ptr<Connector> closed = std::move(connector_);

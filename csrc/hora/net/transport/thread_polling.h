@@ -4,6 +4,7 @@
 #include <optional>
 #include <utility>
 
+#include "hora/base/handoff.h"
 #include "hora/base/wait.h"
 #include "hora/net/transport/transport.h"
 
@@ -18,7 +19,7 @@ class ThreadPolling {
   // message of any group would move otherwise.
   class Pause {
    public:
-    Pause() : paused_(std::exchange(current_, nullptr)) {
+    Pause() : paused_(static_cast<ThreadPolling*>(std::exchange(current(), nullptr))) {
       if (paused_ != nullptr) paused_->scope_.reset();
     }
     ~Pause() {
@@ -32,10 +33,10 @@ class ThreadPolling {
   };
 
   explicit ThreadPolling(Transport* transport) : transport_(transport) {
-    if (transport_ != nullptr && current_ == nullptr && !IsBackgroundThread()) Begin();
+    if (transport_ != nullptr && current() == nullptr && !IsBackgroundThread()) Begin();
   }
   ~ThreadPolling() {
-    if (scope_) current_ = nullptr;
+    if (scope_) current() = nullptr;
   }
   ThreadPolling(const ThreadPolling&) = delete;
   ThreadPolling& operator=(const ThreadPolling&) = delete;
@@ -43,10 +44,11 @@ class ThreadPolling {
  private:
   void Begin() {
     scope_.emplace(transport_);
-    current_ = this;
+    current() = this;
   }
 
-  static inline thread_local ThreadPolling* current_ = nullptr;
+  // The object that polls. It follows a task to another thread.
+  static void*& current() { return TaskLocalPointer(); }
 
   Transport* const transport_;
   std::optional<Transport::PollingScope> scope_;
