@@ -78,8 +78,10 @@ def _register_backend(backends: Any) -> None:
 
 def _replace_gloo_or_warn(is_elastic: bool) -> bool:
     """Installs the replacement if PyTorch supports it. Returns whether Gloo groups will warn."""
-    from hora.torch_patches import private_names, unsupported_torch
+    from hora.torch_patches import private_names, separate_training, unsupported_torch
 
+    if unsupported_torch.asks_to_replace_gloo():
+        separate_training.install()
     features = ["backend", "replace_gloo", *(["elastic"] if is_elastic else [])]
     if reason := private_names.incompatibility(*features):
         unsupported_torch.warn_on_first_gloo_group(reason)
