@@ -59,7 +59,7 @@ case $suite in
   smoke) # two processes, each of which imports only its own frameworks
     run_smoke_tests "$tests"/test_{trainer_restarts,unsupported_releases,lightning,ray}.py &
     code=0
-    run_smoke_tests "$tests"/test_{keras,tensorflow,spark}.py || code=$?
+    run_smoke_tests "$tests"/test_{keras,tensorflow,spark,separate_training}.py || code=$?
     wait $!
     exit "$code"
     ;;
@@ -68,7 +68,9 @@ case $suite in
     oldest=$(realpath "$own")/oldest/site-packages # hora recognizes libraries by this folder name
     rm -rf "$oldest"
     pip install --no-compile --target "$oldest" --requirement tools/pins_ecosystem_oldest.txt
-    PYTHONPATH=$oldest run_tests "$tests/test_trainer_restarts.py" \
+    # The pytest plugin of the newer huggingface-hub is not in the older one. Without USE_TF=0,
+    # Transformers 4 would import TensorFlow.
+    PYTHONPATH=$oldest USE_TF=0 run_tests -p no:huggingface_hub "$tests/test_trainer_restarts.py" \
       "$tests/test_keras.py::test_ranks_match_single_process[tensorflow]"
     ;;
   *)

@@ -95,14 +95,24 @@ _TENSORFLOW = {
     "python.framework.auto_control_deps": "register_acd_resource_resolver",
 }
 
-# By package. docs/installation.md has the same releases.
+# By package. docs/installation.md has the same releases. Transformers before 4.57 resumes at the
+# wrong batch if an epoch ends with a short accumulation. Lightning before 2.2 lacks private names.
 FRAMEWORKS = {
-    "transformers": Framework("Transformers", "5.20.0", "5.27.1", _TRANSFORMERS),
-    "lightning.pytorch": Framework("Lightning", "2.6.0", "2.6.6", _LIGHTNING),
-    "pytorch_lightning": Framework("Lightning", "2.6.0", "2.6.6", _LIGHTNING),
+    "transformers": Framework("Transformers", "4.57.1", "5.27.1", _TRANSFORMERS),
+    "lightning.pytorch": Framework("Lightning", "2.2.0", "2.6.6", _LIGHTNING),
+    "pytorch_lightning": Framework("Lightning", "2.2.0", "2.6.6", _LIGHTNING),
     "keras": Framework("Keras", "3.12.4", "3.16.0", _KERAS),
     "tf_keras": Framework("tf-keras", "2.22.0", "2.22.0", _KERAS_2),
     "tensorflow": Framework("TensorFlow", "2.22.0", "2.22.0", _TENSORFLOW),
+}
+# The first release that has a name, by title and name. hora works without it in older releases.
+_INTRODUCED_IN = {
+    ("Transformers", "_finalize_training"): "5.3.0",
+    ("Transformers", "_tr_loss"): "5.3.0",
+    ("Transformers", "_initial_global_step"): "5.19.0",
+    ("Transformers", "is_distributed_loading_by_transformers"): "5.19.0",
+    ("Lightning", "_broadcast_sigterm_tensor"): "2.5.2",
+    ("Keras", "_iterations"): "3.5.0",
 }
 
 
@@ -112,10 +122,14 @@ def names_of(package: str) -> list[str]:
     return [f"{package}.{owner}.{name}" for owner, names in owners for name in names.split()]
 
 
+def is_at_least(package: str, release: str) -> bool:
+    """Imports ``package``. Returns whether it is ``release`` or a later one."""
+    return _numbers_of(importlib.import_module(package).__version__) >= _numbers_of(release)
+
+
 def describe_old_release(package: str) -> str:
     """Imports ``package``. Returns a message if it is older than the tested releases, or ""."""
-    version = importlib.import_module(package).__version__
-    if _numbers_of(version) >= _numbers_of(FRAMEWORKS[package].oldest):
+    if is_at_least(package, FRAMEWORKS[package].oldest):
         return ""
     return _describe(package, "is older than the tested releases")
 
@@ -124,7 +138,8 @@ def describe_missing_names(package: str) -> str:
     """Imports ``package``. Returns a message if it lacks a private name, or ""."""
     from hora._internal.name_lookup import exists
 
-    missing = [name.replace("()", "") for name in names_of(package) if not exists(name)]
+    needed = [name for name in names_of(package) if _is_needed(package, name)]
+    missing = [name.replace("()", "") for name in needed if not exists(name)]
     if not missing:
         return ""
     others = f" and {len(missing) - 1} more private name(s)" if missing[1:] else ""
@@ -147,6 +162,12 @@ def print_on_each_host(message: str) -> None:
     """Prints a message on local rank 0, because the installed releases may differ by host."""
     if os.environ.get("LOCAL_RANK", "0") == "0":
         sys.stderr.write(f"hora: {message}\n")
+
+
+def _is_needed(package: str, path: str) -> bool:
+    """Returns whether the installed release of ``package`` must have a private name."""
+    first = _INTRODUCED_IN.get((FRAMEWORKS[package].title, path.rpartition(".")[2]), "0")
+    return is_at_least(package, first)
 
 
 def _describe(package: str, fault: str) -> str:

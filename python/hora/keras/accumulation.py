@@ -54,7 +54,7 @@ def set_passes_per_step(optimizer: Any, passes: int) -> None:
         )
         if part.built and previous != passes and not has_schedule:
             updates, pending = divmod(_passes(part), previous)
-            part._iterations.assign(updates * passes + min(pending, passes - 1))
+            _pass_counter(part).assign(updates * passes + min(pending, passes - 1))
 
 
 def reduce_on_last_pass(
@@ -85,7 +85,7 @@ def reduce_on_last_pass(
     def other_pass() -> tuple[list[Any], list[Any]]:
         return [grads[i] for i in present], [keras.ops.convert_to_tensor(sums[i]) for i in present]
 
-    is_last = (part._iterations + 1) % part.gradient_accumulation_steps == 0
+    is_last = (_pass_counter(part) + 1) % part.gradient_accumulation_steps == 0
     applied, remaining = keras.ops.cond(is_last, last_pass, other_pass)
     results = list(grads)
     for index, gradient, value in zip(present, applied, remaining, strict=True):
@@ -100,4 +100,13 @@ def overwrites(variable: Any) -> bool:
 
 
 def _passes(part: Any) -> int:
-    return int(part._iterations.numpy())
+    return int(_pass_counter(part).numpy())
+
+
+def _pass_counter(part: Any) -> Any:
+    if not hasattr(part, "_iterations"):  # Its schedules would count passes instead of updates.
+        raise UsageError(
+            f"DistributedOptimizer: Keras {keras.__version__} does not count the passes of a "
+            "gradient accumulation apart from its updates. Install Keras 3.5 or newer"
+        )
+    return part._iterations

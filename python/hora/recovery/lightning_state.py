@@ -1,7 +1,8 @@
 """The state of a Lightning training beyond its checkpoint, and its restoration within an epoch.
 
-Lightning skips ``on_train_epoch_start`` in an epoch that it resumes. hora runs the hook for the
-objects that it creates, and then loads the commit again, so that no other effect occurs twice.
+From 2.5 on, Lightning skips ``on_train_epoch_start`` in an epoch that it resumes. hora runs the
+hook for the objects that it creates. In every release, hora loads the commit again after the hook,
+so that no other effect occurs twice.
 """
 
 from __future__ import annotations
@@ -124,19 +125,25 @@ class TrainingState:
         finally:
             self._connector._loaded_checkpoint, self._module._strict_loading = {}, strict
 
-    def start_epoch(self, saved: dict[str, Any]) -> None:
-        """Runs ``on_train_epoch_start`` for the resumed epoch."""
-        trainer = self._trainer
-        call = importlib.import_module(f"{self._lightning.__name__}.trainer.call")
+    @contextlib.contextmanager
+    def starting_epoch(self, saved: dict[str, Any]) -> Iterator[None]:
+        """Provides what ``on_train_epoch_start`` may read in the resumed epoch."""
         self.attributes.load(saved["attributes"], only_missing=True)
-        trainer._logger_connector._callback_metrics.update(saved["metrics"]["_callback_metrics"])
+        metrics = saved["metrics"]["_callback_metrics"]
+        self._trainer._logger_connector._callback_metrics.update(metrics)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "The provided params to be frozen already exist")
-            call._call_callback_hooks(trainer, "on_train_epoch_start")
-            call._call_lightning_module_hook(trainer, "on_train_epoch_start")
+            yield
+
+    def start_epoch(self, saved: dict[str, Any]) -> None:
+        """Runs ``on_train_epoch_start`` for the resumed epoch."""
+        call = importlib.import_module(f"{self._lightning.__name__}.trainer.call")
+        with self.starting_epoch(saved):
+            call._call_callback_hooks(self._trainer, "on_train_epoch_start")
+            call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
 
     def load(self, checkpoint: dict[str, Any], saved: dict[str, Any]) -> list[str]:
-        """Loads everything after ``start_epoch``. Returns the reasons why that is not exact."""
+        """Loads everything after the epoch's hooks. Returns the reasons why that is not exact."""
         trainer = self._trainer
         self.load_early(checkpoint)
         reasons = self._load_weights(checkpoint["hora_weights"])

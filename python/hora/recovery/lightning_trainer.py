@@ -116,7 +116,7 @@ class _FitRecovery:
 
     def _hook(self, owner: Any, name: str, function: Any) -> Any:
         """Replaces a method until ``close``, and returns the original."""
-        original = getattr(owner, name)
+        original = getattr(owner, name, None)  # older releases lack _broadcast_sigterm_tensor
         self._hooks.append((owner, name))
         setattr(owner, name, function)
         return original
@@ -143,6 +143,11 @@ class _FitRecovery:
     @property
     def _loaders(self) -> list[Any]:
         return list(self._trainer.fit_loop._combined_loader.flattened)
+
+    @property
+    def _repeats_epoch_start(self) -> bool:
+        """Whether Lightning runs ``on_train_epoch_start`` in a resumed epoch, as before 2.5."""
+        return not hasattr(self._trainer.fit_loop, "restarted_mid_epoch")
 
     def _resume_start(self, *args: Any, **kwargs: Any) -> None:
         """Loads the last commit in place of ``ckpt_path``, once the ranks have met."""
@@ -184,6 +189,10 @@ class _FitRecovery:
     def _on_epoch_start(self) -> None:
         if self._marker in self._trainer.callbacks:
             self._state.attributes.on_set_up()
+            if self._saved and self._repeats_epoch_start:
+                with self._state.starting_epoch(self._saved["state"]):
+                    self._original_start()
+                return
         self._original_start()
 
     def _on_sigterm(self, *_: Any) -> None:
@@ -262,7 +271,8 @@ class _FitRecovery:
     def _restore(self, fetcher: Any) -> list[str]:
         """Returns to the commit within its epoch. Returns the reasons why that is not exact."""
         saved, checkpoint, self._saved, self._checkpoint = self._saved, self._checkpoint, {}, {}
-        self._state.start_epoch(saved["state"])
+        if not self._repeats_epoch_start:
+            self._state.start_epoch(saved["state"])
         reasons = self._state.load(checkpoint, saved["state"])
         self._files.restore_logs(saved["files"])
         report_interrupted_logs(self._files.other_loggers)

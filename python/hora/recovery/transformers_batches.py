@@ -14,6 +14,7 @@ from typing import Any
 
 from accelerate import skip_first_batches
 
+from hora._internal.framework_support import is_at_least
 from hora.recovery.loader_state import get_state, set_state, stream_reasons, worker_reason
 
 
@@ -94,7 +95,10 @@ class Batches:
         loader, saved, first = self._loader, self._pass, max(step - 2, 0)
         batches = self._trainer.args.gradient_accumulation_steps
         set_state([loader], saved["at start"])
-        for owner in (loader, getattr(loader.batch_sampler, "batch_sampler", None)):
+        owners = [loader]
+        if is_at_least("transformers", "5.17.0"):  # older ones never set the epoch of this sampler
+            owners.append(getattr(loader.batch_sampler, "batch_sampler", None))
+        for owner in owners:
             if set_epoch := getattr(owner, "set_epoch", None):
                 set_epoch(saved["epoch"])
         self._iterator = iter(skip_first_batches(loader, first * batches) if first else loader)

@@ -12,15 +12,17 @@ import functools
 import json
 import os
 import time
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import transformers
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
+from hora._internal.framework_support import is_at_least
 from hora.recovery.activation import notify
 from hora.recovery.attribute_state import AttributeState, Owner
 from hora.recovery.attributes import is_library_class, library_attributes
@@ -41,8 +43,8 @@ from hora.recovery.training_call import (
 from hora.recovery.transformers_batches import Batches
 
 _STATE_FILE = "trainer_state.json"
+_CPU_PRIORITY = 10  # of PyTorch's deserializer; no two may have the same priority
 _LOSS_FIELDS = (
-    "_tr_loss",
     "_total_loss_scalar",
     "_globalstep_last_logged",
     "_initial_global_step",
@@ -54,6 +56,8 @@ _LOSS_FIELDS = (
 def patch_trainer() -> None:
     """Installs the wrappers, once."""
     record_creations(transformers.Trainer)
+    if not is_at_least("transformers", "5.19.0"):
+        _allow_loading_onto_indexed_cpu()
     original = transformers.Trainer.train
 
     @functools.wraps(original)
@@ -81,12 +85,21 @@ def patch_trainer() -> None:
     transformers.Trainer.train = train
 
 
+def _allow_loading_onto_indexed_cpu() -> None:
+    """Lets ``torch.load`` accept "cpu:0", which ``Trainer`` passes on several CPU ranks."""
+
+    def restore(storage: Any, location: str) -> Any:
+        return storage if location.startswith("cpu:") else None
+
+    torch.serialization.register_package(_CPU_PRIORITY + 1, lambda _: None, restore)
+
+
 def _can_recover(trainer: Any, trial: Any) -> bool:
     if trainer.is_deepspeed_enabled:
         raise sharding_error("DeepSpeed")
     if trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled:
         raise sharding_error("FSDP")
-    if trainer.is_distributed_loading_by_transformers:
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):
         raise sharding_error("a model that from_pretrained has sharded")
     if trial is not None:
         notify("the trials of a hyperparameter search make no commits")
@@ -134,9 +147,10 @@ class _CommitCallback(transformers.TrainerCallback):
         trainer, handler = self._trainer, self._trainer.callback_handler
         hooks: list[tuple[Any, str, Any]] = [
             (trainer, "get_batch_samples", self._batches.fetch),
-            (trainer, "_finalize_training", self._finalize),
             (handler, "on_epoch_begin", self._begin_epoch),
         ]
+        if hasattr(trainer, "_finalize_training"):  # before 5.3, the runtime omits earlier attempts
+            hooks.append((trainer, "_finalize_training", self._finalize))
         with contextlib.ExitStack() as stack:
             for owner, name, hook in hooks:
                 original = getattr(owner, name)
@@ -190,6 +204,7 @@ class _CommitCallback(transformers.TrainerCallback):
             trainer._load_optimizer_and_scheduler(path)
             self._load_callbacks(saved["callbacks"])
         vars(trainer).update(saved["losses"])
+        _unlogged_loss(trainer).copy_(saved["unlogged loss"])
         report_interrupted_logs(
             callback
             for callback in trainer.callback_handler.callbacks
@@ -246,12 +261,23 @@ class _CommitCallback(transformers.TrainerCallback):
             "callbacks": [callback.state() for callback in self._stateful()],
             "attributes": self._attributes.dump([trainer.optimizer]),
             "batches": self._batches.dump(),
-            "losses": {name: getattr(trainer, name) for name in _LOSS_FIELDS},
+            "losses": {name: item for name, item in vars(trainer).items() if name in _LOSS_FIELDS},
+            "unlogged loss": _unlogged_loss(trainer),
             "seconds": self._earlier_s + time.monotonic() - self._start_time,
             "trained": self._trained,
             "weights": self._digest_weights(),
         }
         torch.save(saved, directory / self._file)
+
+
+def _unlogged_loss(trainer: Any) -> torch.Tensor:
+    """Returns the tensor in which the running training sums its losses since the last log."""
+    loss = getattr(trainer, "_tr_loss", None)
+    if loss is None:  # before 5.3, it is a variable of the training loop
+        frames = (frame for frame, _ in traceback.walk_stack(None))
+        loop = next(frame for frame in frames if "tr_loss" in frame.f_code.co_varnames)
+        loss = loop.f_locals["tr_loss"]
+    return cast(torch.Tensor, loss)
 
 
 def _save_model(trainer: Any, directory: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import logging
 import os
 import warnings
@@ -152,6 +153,13 @@ def with_callback(name, *args, **kwargs):
     return lambda: {"callbacks": [getattr(callbacks, name)(*args, **kwargs)]}
 
 
+def batch_size_finder():
+    """Returns a finder that selects 4. Older releases double the last size of a trial."""
+    if "max_val" in inspect.signature(callbacks.BatchSizeFinder).parameters:
+        return callbacks.BatchSizeFinder(init_val=4, max_trials=1, max_val=4)
+    return callbacks.BatchSizeFinder(init_val=2, max_trials=1)
+
+
 def own_checkpoint(*others, module=Network):
     saver = callbacks.ModelCheckpoint("saved", save_last=True)
     return {"callbacks": [saver, *others], "ckpt_path": "last", "module": module}
@@ -166,7 +174,7 @@ CASES = {
     "BackboneFinetuning": with_callback("BackboneFinetuning", 1, should_align=False),
     "BaseFinetuning": lambda: {"callbacks": [Unfreeze()]},
     "BasePredictionWriter": lambda: {"callbacks": [Writer()]},
-    "BatchSizeFinder": with_callback("BatchSizeFinder", init_val=4, max_trials=1, max_val=4),
+    "BatchSizeFinder": lambda: {"callbacks": [batch_size_finder()]},
     "DeviceStatsMonitor": with_callback("DeviceStatsMonitor", cpu_stats=True),
     "EarlyStopping": with_callback("EarlyStopping", "train_epoch", min_delta=100, patience=2),
     "EMAWeightAveraging": with_callback("EMAWeightAveraging", decay=0.8),

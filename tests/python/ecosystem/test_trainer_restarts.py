@@ -46,6 +46,7 @@ TABLE = [
     ("lightning", "StochasticWeightAveraging", 2),
     ("transformers", "group_by_length, random collator", 2),
     ("transformers", "batch_rebalance", 2),
+    ("transformers", "batch sampler", 2),
     ("transformers", "random", 2),
     ("transformers", "random", 3),  # by default, its DDP keeps the buckets
 ]
@@ -64,6 +65,16 @@ def run(folder, library, case, *events, size=1, interval=1):
     job = horarun(list(map(str, options)), script, folder.with_suffix(".log"), MODULES)
     assert job.exit_code == 0, job.output
     return job.output
+
+
+def is_in_release(case):
+    """Returns whether the installed release has the class or the strategy that a case tests."""
+    subject = case.partition(",")[0]
+    if subject in ("sequential", "batch_rebalance"):
+        return subject in transformers_cases.sampling_strategies()
+    if subject == "JITCheckpointCallback":
+        return hasattr(transformers.TrainingArguments, "enable_jit_checkpoint")
+    return not subject.endswith("WeightAveraging") or hasattr(lightning.pytorch.callbacks, subject)
 
 
 def first_step(output, attempt):
@@ -111,6 +122,8 @@ def assert_same_files(folder, reference):
     [pytest.param(*row, marks=pytest.mark.smoke) if row in SMOKE else row for row in TABLE],
 )
 def test_restart_is_exact_or_names_the_reason(tmp_path, library, case, size):
+    if not is_in_release(case):
+        pytest.skip(f"this release of {library} lacks {case}")
     generator = random.Random(f"{library} {case} {size}")
     interval = generator.choice([1, 3])
     kills = [generator.randint(4, 6), generator.randint(10, 12)]
@@ -142,8 +155,7 @@ def test_table_has_every_built_in_callback_and_sampling_strategy():
     classes = inspect.getmembers(transformers.trainer_callback, inspect.isclass)
     callbacks = {name for name, kind in classes if issubclass(kind, transformers.TrainerCallback)}
     assert callbacks - names == {"TrainerCallback", "CallbackHandler"}
-    field = transformers.TrainingArguments.__dataclass_fields__["train_sampling_strategy"]
-    assert set(field.metadata["choices"]) <= names
+    assert set(transformers_cases.sampling_strategies()) <= names
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def test_trainer_without_a_private_name_runs_as_without_hora(tmp_path, without_h
 
 @needs("lightning", "transformers")
 @pytest.mark.smoke
-@pytest.mark.parametrize(("library", "old"), [("lightning", "2.5.6"), ("transformers", "5.3.0")])
+@pytest.mark.parametrize(("library", "old"), [("lightning", "2.1.4"), ("transformers", "4.56.2")])
 def test_old_trainer_runs_as_without_hora(tmp_path, without_hora, library, old):
     change = f"{_TRAINERS[library]}.__version__ = {old!r}"
     assert_left_alone(tmp_path, library, change, f"{old} is older", without_hora[library])
@@ -109,6 +109,15 @@ def test_old_trainer_runs_as_without_hora(tmp_path, without_hora, library, old):
 @pytest.mark.parametrize("library", _TRAINERS)
 def test_newer_trainer_with_all_names_resumes_from_its_commit(tmp_path, library):
     output, _ = restart(tmp_path, library, f"{_TRAINERS[library]}.__version__ = '10.0.0.dev0'")
+    assert "hora: resuming from the commit of step 9" in output
+
+
+@needs("lightning", "transformers")
+@pytest.mark.smoke
+def test_older_trainer_resumes_without_a_name_of_later_releases(tmp_path):
+    change = "lightning.pytorch.__version__ = '2.5.1'\n"
+    change += "rename('lightning', '_broadcast_sigterm_tensor')"
+    output, _ = restart(tmp_path, "lightning", change)
     assert "hora: resuming from the commit of step 9" in output
 
 

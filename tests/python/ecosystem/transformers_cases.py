@@ -8,7 +8,7 @@ import warnings
 import torch
 import transformers
 from torch import nn
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 
 class Network(nn.Module):
@@ -53,6 +53,28 @@ class RandomStream(Stream):
         return (make_rows()[int(torch.randint(16, ()))] for _ in range(self.count))
 
 
+class EpochBatches:
+    """A batch sampler whose order depends on ``set_epoch``, which only some releases call."""
+
+    batch_size, drop_last, epoch = 2, False, 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        order = torch.randperm(16, generator=torch.Generator().manual_seed(self.epoch))
+        return iter(order.view(8, 2).tolist())
+
+
+class TrainerWithBatchSampler(transformers.Trainer):
+    def get_train_dataloader(self):
+        loader = DataLoader(self.train_dataset, batch_sampler=EpochBatches(), collate_fn=collate)
+        return self.accelerator.prepare(loader)
+
+
 class Steps(transformers.TrainerCallback):
     def __init__(self, on_step):
         self.on_step = on_step
@@ -81,8 +103,16 @@ class EpochHooks(transformers.TrainerCallback):
         self.losses.append(logs.get("loss", 0))
 
 
+def sampling_strategies():
+    """Returns the arguments that select each sampling strategy of the installed release."""
+    field = transformers.TrainingArguments.__dataclass_fields__.get("train_sampling_strategy")
+    if field is None:
+        return {"random": {}, "group_by_length": {"group_by_length": True}}
+    return {name: {"train_sampling_strategy": name} for name in field.metadata["choices"]}
+
+
 def strategy(name, **options):
-    return lambda: {"train_sampling_strategy": name, **options}
+    return lambda: sampling_strategies()[name] | options
 
 
 # The name of a case starts with the class or the strategy that it tests.
@@ -93,6 +123,9 @@ CASES = {
     "batch_rebalance": strategy("batch_rebalance", gradient_accumulation_steps=2),
     "group_by_length, random collator": strategy(
         "group_by_length", collator=collate_with_noise, gradient_accumulation_steps=2
+    ),
+    "random, short last accumulation": strategy(
+        "random", data=make_rows(14), gradient_accumulation_steps=2
     ),
     "DefaultFlowCallback": lambda: {
         "save_strategy": "epoch", "eval_strategy": "epoch", "logging_strategy": "epoch",
@@ -113,6 +146,7 @@ CASES = {
     "stream, several passes": lambda: {"data": Stream(16), "max_steps": 16},
     "random stream": lambda: {"data": RandomStream(64), "max_steps": 16},
     "rearranged buckets": lambda: {"ddp_find_unused_parameters": False},
+    "batch sampler": lambda: {"trainer_class": TrainerWithBatchSampler},
     "own checkpoint": lambda: {"resumes": True},
 }  # fmt: skip
 
@@ -125,7 +159,7 @@ def train(on_step, callbacks=(), collator=collate, data=None, resumes=False, **o
         "learning_rate": 0.05, "logging_steps": 3, "save_steps": 6, "report_to": "none",
         "disable_tqdm": True,
     }  # fmt: skip
-    trainer = transformers.Trainer(
+    trainer = options.pop("trainer_class", transformers.Trainer)(
         Network(), transformers.TrainingArguments("saved", **defaults | options), collator,
         data or make_rows(), make_rows(4), callbacks=[*callbacks, Steps(on_step)],
     )  # fmt: skip
