@@ -66,6 +66,7 @@ INSPECTING_FILES = {
     "elastic/stages/signature.py": "unit/elastic/test_stage_records.py",
     "recovery/attributes.py": "unit/recovery/test_trainer_identity.py",
     "recovery/script_position.py": "unit/recovery/test_trainer_identity.py",
+    "recovery/transformers_trainer.py": "ecosystem/test_trainer_restarts.py",
     "torch/algorithms/sharded/retired_storages.py": "parallel/algorithms/test_sharded_update.py",
     "torch/optimizer/aliases.py": "parallel/optimizer/test_partial_step.py",
 }
