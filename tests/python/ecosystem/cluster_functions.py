@@ -209,3 +209,17 @@ def survive_preemption(folder):
         return int(hora.allreduce(1, op=hora.Sum))
 
     return train(BaseObjectState())
+
+
+def return_early(rank):
+    """Returns from the training function on one rank, while the others would train forever."""
+    import hora.elastic
+    from hora.elastic.state import BaseObjectState
+
+    @hora.elastic.run
+    def train(state):
+        while hora.rank() != rank:
+            state.commit()
+        return "finished"
+
+    return train(BaseObjectState())

@@ -17,6 +17,7 @@ from cluster_functions import (
     fail,
     follow_sizes,
     report,
+    return_early,
     sum_over_gloo,
     survive_killed_rank,
     survive_preemption,
@@ -174,6 +175,19 @@ def check_replaced_gloo_and_preemption(folder: str) -> None:
     assert hora.ray.run(survive_preemption, [folder], num_proc=2, min_workers=2) == [2, 2]
 
 
+def check_early_return() -> None:
+    import hora.ray
+    from hora.errors import HoraError
+
+    assert hora.ray.run(return_early, [0], num_proc=2, min_workers=2) == ["finished"]
+    with pytest.raises(HoraError, match=r"has returned .* rank 0 has not run the code after"):
+        hora.ray.run(return_early, [1], num_proc=2, min_workers=2)
+
+
+def test_job_ends_when_one_rank_returns(tmp_path):
+    run(ALONE, __file__, tmp_path, "return", deadline_s=280)
+
+
 @pytest.mark.smoke
 def test_runtime_env_replaces_gloo_and_a_preempted_rank_is_replaced(tmp_path):
     run(ALONE, __file__, tmp_path, "gloo", deadline_s=280)
@@ -207,6 +221,8 @@ if __name__ == "__main__":
         check_discovery()
     elif sys.argv[2:] == ["stages"]:
         check_stages(sys.argv[1])
+    elif sys.argv[2:] == ["return"]:
+        check_early_return()
     elif len(sys.argv) > 2:
         runpy.run_path(sys.argv[2], run_name="__main__")
     else:
