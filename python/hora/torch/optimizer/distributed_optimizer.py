@@ -426,12 +426,14 @@ class DistributedOptimizer(WrappedOptimizer):
     @eager
     def _reduce_for_reader(self) -> None:
         """Reduces for a read by the script. Stall messages recognize this method by its name."""
-        self._reduce_local_gradients()
-
-    @eager
-    def _reduce_local_gradients(self) -> None:
         if self._may_reduce() and self._reducer.has_local_gradients():
             self._finish_reduction()
+
+    @eager
+    def _reduce_before_closure(self) -> None:
+        """Reduces the gradients of earlier passes, which optimizers such as SAM read first."""
+        if self._is_member:
+            self._reducer.before_closure(partial(self._finish_reduction, Place.CLOSURE))
 
     def _finish_pending(self) -> None:
         if self._reducer.pending and not self._strategy.frees_gradients:
@@ -662,7 +664,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if closure is None:
             self._reduce_for_step(for_step=self._strategy.updates_parameters and not is_compiling())
             return self._step_with_strategy(step, None)
-        self._reduce_local_gradients()  # some optimizers read them before the closure runs
+        self._reduce_before_closure()
         try:
             if self._strategy.updates_parameters and not self._strategy.calls_closure:
                 loss = torch.enable_grad()(self._run_closure)(closure)
@@ -707,9 +709,9 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         """Calls the closure, reduces the gradients and returns the averaged loss."""
-        self._reducer.start_next_step()
         loss = closure()
         self._finish_reduction(Place.STEP, for_step=not is_compiling())
+        self._reducer.start_next_step()
         if not self._is_member:
             return loss
         return averaged_loss(loss, self._reducer.weight, self.process_set)

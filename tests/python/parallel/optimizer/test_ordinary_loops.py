@@ -187,6 +187,7 @@ CLEARINGS = {
     "optimizer, in place": lambda model, optimizer: optimizer.zero_grad(set_to_none=False),
     "model": lambda model, optimizer: model.zero_grad(),
     "model, in place": lambda model, optimizer: model.zero_grad(set_to_none=False),
+    "through .data": lambda model, optimizer: [p.grad.data.zero_() for p in model],
     "one gradient": lambda model, optimizer: setattr(model[0], "grad", None),
 }
 
@@ -207,9 +208,11 @@ def test_one_rank_may_retry_its_backward_pass(hvd, overlap):
 
 
 @pytest.mark.filterwarnings("ignore:.*skip_synchronize")
-@pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("others", ["step", "clip", "accumulate"])
-@pytest.mark.parametrize("clearing", CLEARINGS)
+@pytest.mark.parametrize(
+    ("clearing", "count"),
+    [*((name, 2) for name in CLEARINGS), ("model", 1), ("model, in place", 1)],
+)
 def test_result_that_one_rank_discards_raises_on_all(hvd, clearing, others, count):
     model, optimizer = make(hvd, count, overlap=others == "accumulate")
     backward(model, 8.0)
@@ -230,16 +233,56 @@ def test_result_that_one_rank_discards_raises_on_all(hvd, clearing, others, coun
     assert values(model) == [-1]
 
 
-def test_result_that_one_rank_discards_after_a_further_pass_raises_on_all(hvd):
+@pytest.mark.parametrize("passes", [1, 4])
+@pytest.mark.parametrize("clearing", CLEARINGS)
+def test_result_that_one_rank_discards_after_a_further_pass_raises_on_all(hvd, clearing, passes):
+    model, optimizer = make(hvd, backward_passes_per_step=passes)
+    backward(model, 8.0)
+    optimizer.synchronize()
+    if hvd.rank() == 0:
+        backward(model, 1.0)
+        CLEARINGS[clearing](model, optimizer)
+    backward(model, 1.0)
+    with pytest.raises(UsageError, match="has discarded the reduced gradient"):
+        optimizer.step()
+
+
+@pytest.mark.parametrize("clearing", [name for name in CLEARINGS if name != "one gradient"])
+def test_all_ranks_may_discard_the_result_after_a_pass_of_one(hvd, clearing):
     model, optimizer = make(hvd)
     backward(model, 8.0)
     optimizer.synchronize()
-    backward(model, 1.0)
     if hvd.rank() == 0:
-        model.zero_grad()
         backward(model, 1.0)
-    with pytest.raises(UsageError, match="has discarded the reduced gradient"):
-        optimizer.step()
+    CLEARINGS[clearing](model, optimizer)
+    backward(model, 1.0)
+    optimizer.step()
+    assert values(model) == [-1]
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("clears", [False, True])
+def test_closure_may_follow_a_pass_of_one_rank(hvd, clears, overlap):
+    model, optimizer = make(hvd, overlap=overlap)
+
+    def closure():
+        if clears:
+            optimizer.zero_grad()
+        backward(model, hvd.rank() + 1.0)
+
+    if hvd.rank() == 0:
+        backward(model, 8.0 * hvd.size())
+    optimizer.step(closure)
+    assert values(model) == [-(hvd.size() + 1) / 2 - (0 if clears else 8)]
+
+
+def test_one_rank_may_read_before_a_step_with_a_closure(hvd):
+    model, optimizer = make(hvd)
+    backward(model, 8.0)
+    if hvd.rank() == 0:
+        list(optimizer.param_groups[0]["params"])
+    optimizer.step(lambda: backward(model, 1.0))
+    assert values(model) == [-9]
 
 
 @pytest.mark.filterwarnings("ignore:.*skip_synchronize")

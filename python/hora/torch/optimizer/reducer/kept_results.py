@@ -9,7 +9,7 @@ import torch
 
 from hora.torch.optimizer.reducer.gradient_memory import is_cleared
 from hora.torch.optimizer.reducer.phase import REDUCED_PHASES, StepPhase
-from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
+from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters, weak_callback
 
 
 class Results(NamedTuple):
@@ -46,6 +46,7 @@ class KeptResults:
         """Ends the tracking of the present results."""
         self._recorded = None
         self._tensors = {}
+        self._watch_passes(False)
 
     def on_zero_grad(self) -> None:
         """Records that the optimizer discards all gradients."""
@@ -61,17 +62,48 @@ class KeptResults:
         settings = self._parameters.settings
         if not settings.has_views and settings.on_gradient is None:  # these replace gradients
             self._tensors = {i: weakref.ref(self._gradient(i)) for i in self._recorded.kept}
+        self._watch_passes(self.are_accumulated)
 
     def find(self) -> Results:
         """Returns what the script has done with the results. May read all gradients."""
+        if self._recorded is None and self._step.phase not in REDUCED_PHASES:
+            return Results()
+        if cleared := self._find_cleared(None):
+            return Results(discarded=cleared)
         if self._recorded is not None:
             freed = {i for i, tensor in self._tensors.items() if not self._is_gradient(i, tensor())}
             return Results(self._recorded.kept - freed, self._recorded.discarded | freed)
-        if self._step.phase not in REDUCED_PHASES:
-            return Results()
         kept, discarded = self._inspect(None)
         # It makes no difference whether a rank keeps zeros.
         return Results(frozenset(i for i in kept if not is_cleared(self._gradient(i))), discarded)
+
+    def _watch_passes(self, is_enabled: bool) -> None:
+        settings = self._parameters.settings
+        if is_enabled or settings.on_every_pass is not None:
+            settings.on_every_pass = weak_callback(self._on_pass) if is_enabled else None
+            self._parameters.configure()
+
+    def _on_pass(self, index: int) -> None:
+        """Detects that the script has zeroed the gradients since an earlier pass."""
+        if not self.are_accumulated or self._parameters.states[index].parameter.is_cuda:
+            return  # reading a GPU's gradients would make the host wait
+        if cleared := self._find_cleared(index):
+            self._recorded = Results(discarded=cleared)
+            self._tensors = {}
+
+    def _find_cleared(self, accumulated: int | None) -> frozenset[int]:
+        """Returns the gradients other than ``accumulated`` if all are zeros, and otherwise none.
+
+        The values also show a write through ``.data``. The search stops at the first other value.
+        """
+        cleared = set()
+        for state in reversed(self._parameters.states):
+            if state.index == accumulated or state.parameter.grad is None:
+                continue
+            if not is_cleared(state.parameter.grad):
+                return frozenset()
+            cleared.add(state.index)
+        return frozenset(cleared)
 
     def _inspect(self, accumulated: int | None) -> Results:
         """Compares the gradients with the results. A pass has added to ``accumulated``."""

@@ -493,6 +493,19 @@ class GradientReducer:
             raise error
         return True
 
+    def before_closure(self, reduce: Callable[[], None]) -> None:
+        """Calls ``reduce`` on all ranks if any of them has local gradients. Collective.
+
+        A rank without any would otherwise run its closure, and offer that gradient instead.
+        """
+        self.assign_names()
+        is_local = self.has_local_gradients()
+        is_any_local = self._voter.start_before_closure(is_local)
+        if is_local:
+            reduce()  # at once, because another rank may be waiting in a read
+        if is_any_local() and not is_local:
+            reduce()
+
     def finish(self) -> None:
         """Blocks until all reductions have ended, then raises the first error, if any."""
         if self._tracked.settings.is_active:

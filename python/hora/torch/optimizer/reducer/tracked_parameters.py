@@ -35,7 +35,8 @@ class HookSettings:
     on_ready: Callable[[int], None]
     on_further_pass: Callable[[int], None]
     on_suspend: Callable[[], None]  # another reducer takes over a parameter
-    on_gradient: Callable[[int], None] | None = None
+    on_gradient: Callable[[int], None] | None = None  # may replace the gradient
+    on_every_pass: Callable[[int], None] | None = None  # precedes on_gradient
 
 
 class TrackedParameters:
@@ -90,8 +91,9 @@ class TrackedParameters:
     def configure(self) -> None:
         """Passes ``settings`` to the hooks."""
         settings = self.settings
+        on_gradient = _in_turn(settings.on_every_pass, settings.on_gradient)
         self.collector.configure(
-            settings.passes, settings.counts_passes, settings.uses_buckets, settings.on_gradient
+            settings.passes, settings.counts_passes, settings.uses_buckets, on_gradient
         )
 
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int, may_be_direct: bool) -> None:
@@ -236,6 +238,19 @@ def weak_callback(method: Callable[..., None]) -> Callable[..., None]:
     def call(*args: Any) -> None:
         if (bound := reference()) is not None:
             bound(*args)
+
+    return call
+
+
+def _in_turn(
+    first: Callable[[int], None] | None, second: Callable[[int], None] | None
+) -> Callable[[int], None] | None:
+    if first is None or second is None:
+        return first or second
+
+    def call(index: int) -> None:
+        first(index)
+        second(index)
 
     return call
 

@@ -50,7 +50,9 @@ def discarded_result_error(name: str, *, is_here: bool) -> UsageError:
     return UsageError(
         f"{ranks[0]} has discarded the reduced gradient of '{name}', but {ranks[1]} has kept it, "
         "so their average would be wrong. Call zero_grad() on all ranks, and recompute the "
-        "gradients. To retry a backward pass on one rank, call zero_grad() without synchronize()"
+        "gradients. To retry a backward pass on one rank, call zero_grad() without synchronize(). "
+        'Iterating over "params" in optimizer.param_groups also reduces, so do that on all ranks, '
+        "or use model.parameters()"
     )
 
 

@@ -108,6 +108,12 @@ class Voter:
         )
         return ParameterVote.decode(self._start_on_parameters(own, order).wait(), order)
 
+    def start_before_closure(self, has_local_gradients: bool) -> Callable[[], bool]:
+        """Starts a vote, and returns a function that waits for whether any rank has gradients."""
+        own = bytes([has_local_gradients])
+        operation = _core.Vote(self._parameters.key("step(closure)"), own, self._options)
+        return lambda: any(operation.wait())
+
     def start_withdrawal(self) -> list[_core.Vote]:
         """Starts the two votes that make the other ranks discard this rank's copies, if any."""
         if not (sent := self._reductions.withdrawable()):

@@ -26,7 +26,8 @@ class Place(IntEnum):
     READ = 0
     SYNCHRONIZE = 1
     SCALER = 2
-    STEP = 3
+    CLOSURE = 3  # step() before it calls the closure
+    STEP = 4
 
 
 class Vote(NamedTuple):
