@@ -269,6 +269,12 @@ class Job:
             self._terminal.note(message)
         if self._exit_code is None and generations.has_stopped_root:
             self._exit_code = 1
+        signaled = [rank.slot for rank in self._group.ranks if rank.has_returned_after_sigterm]
+        if self._exit_code is None and signaled:
+            self._terminal.note(
+                f"{format_ranks(signaled)} returned from hvd.elastic.run after SIGTERM, so the "
+                "training counts as finished. To have it resumed instead, call sys.exit(0)"
+            )
 
     def _report_abandoned(self, ranks: Sequence[Rank]) -> None:
         for rank in filter(self._controller.is_abandoned, ranks):

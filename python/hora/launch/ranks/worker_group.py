@@ -66,6 +66,12 @@ class Rank:
         is_dismissed = self.is_released or self.sent_signal
         return self.exit_code == 0 and has_ended_training and not is_dismissed
 
+    @property
+    def has_returned_after_sigterm(self) -> bool:
+        """Whether the script has handled a SIGTERM, returned from its training, and succeeded."""
+        report = self.exit_report
+        return self.exit_code == 0 and report.has_returned and report.has_received_sigterm
+
     def count_preemption_as_kill(self) -> None:
         """Replaces exit status 0 with that of SIGTERM if the signal has cut the script short.
 

@@ -30,7 +30,9 @@ class Ending(NamedTuple):
 
 ENDINGS = {
     "all ranks return": Ending([], 0, 10, ""),
-    "all ranks return after SIGTERM": Ending(["01:5:SIGTERM"], 0, 5, "", "return later"),
+    "all ranks return after SIGTERM": Ending(
+        ["01:5:SIGTERM"], 0, 5, "ranks 0.1 returned .* after SIGTERM", "return later"
+    ),
     "all ranks exit without a signal": Ending(["01:5:exit 0"], 0, None, ""),
     "rank 0 returns": Ending(
         ["0:5:return"], 0, 5, r"rank 0 \(pid .*\) has returned .* before rank 1 returned\n"
