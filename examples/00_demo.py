@@ -24,8 +24,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
-CONTEXT, EMBEDDING, WIDTH = 8, 32, 1280
-GLOBAL_BATCH, STEPS_PER_ROUND = 256, 4
+CONTEXT = 8
+EMBEDDING = 32
+WIDTH = 1280
+GLOBAL_BATCH = 256
+STEPS_PER_ROUND = 4
 TOLERANCE = 1e-4  # The runs add the same gradients in different orders.
 
 
@@ -97,7 +100,8 @@ def report(runs: tuple[Run, ...], test_samples: torch.Tensor) -> bool:
     baseline = statistics.median(runs[0].step_seconds)
     print(f"\n{'':13} {'ranks':>5} {'ms/step':>8} {'speedup':>8} {'test loss':>10}")
     for run in runs:
-        seconds, loss = statistics.median(run.step_seconds), compute_loss(run.model, test_samples)
+        seconds = statistics.median(run.step_seconds)
+        loss = compute_loss(run.model, test_samples)
         speedup = baseline / seconds
         print(f"{run.name:13} {run.ranks:5} {1000 * seconds:8.1f} {speedup:7.2f}x {loss:10.4f}")
     weights = torch.stack([parameters_to_vector(run.model.parameters()) for run in runs])
@@ -127,7 +131,8 @@ def main() -> None:
 
     samples, alphabet_size = load_samples()
     batch_size = GLOBAL_BATCH // hvd.size() * hvd.size()  # All shards have the same size.
-    train_samples, test_samples = samples[:-2048], samples[-2048:]
+    train_samples = samples[:-2048]
+    test_samples = samples[-2048:]
     runs = make_runs(alphabet_size)
     if hvd.rank() == 0:
         count = sum(parameter.numel() for parameter in runs[0].model.parameters())

@@ -32,7 +32,8 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
-HIDDEN_SIZES, CLASSES = (128, 64), 10
+HIDDEN_SIZES = (128, 64)
+CLASSES = 10
 MNIST_URL = "https://ossci-datasets.s3.amazonaws.com/mnist"  # the mirror that torchvision uses
 MNIST_FILES = {  # with the shape of one sample
     "train-images-idx3-ubyte": (28, 28),
@@ -111,7 +112,8 @@ def load_data() -> Splits:
     pixels = torch.tensor(digits.data / 16.0, dtype=torch.float32)
     labels = torch.tensor(digits.target)
     order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
-    train, test = order[360:], order[:360]
+    train = order[360:]
+    test = order[:360]
     return TensorDataset(pixels[train], labels[train]), TensorDataset(pixels[test], labels[test])
 
 

@@ -13,7 +13,10 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-STEPS, SYNC_EVERY, BATCH_SIZE, TEST_SIZE = 200, 20, 16, 450
+STEPS = 200
+SYNC_EVERY = 20
+BATCH_SIZE = 16
+TEST_SIZE = 450
 
 
 def outer(parameters: list[torch.Tensor]) -> torch.optim.Optimizer:
@@ -24,7 +27,8 @@ def outer(parameters: list[torch.Tensor]) -> torch.optim.Optimizer:
 def train(group: hvd.ProcessSet, algorithm: hvd.Strategy) -> float:
     """Trains a digit classifier and returns its test loss."""
     digits = load_digits()
-    pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
+    pixels = torch.tensor(digits.data / 16).float()
+    labels = torch.tensor(digits.target)
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = hvd.DistributedOptimizer(

@@ -10,7 +10,8 @@ import hora.torch as hvd
 import torch
 from torch import nn
 
-BATCH_SIZE, LR = 16, 0.1
+BATCH_SIZE = 16
+LR = 0.1
 
 
 def make_data(rank: int) -> tuple[torch.Tensor, torch.Tensor]:

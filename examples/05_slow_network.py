@@ -15,7 +15,9 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-STEPS, BATCH_SIZE, TEST_SIZE = 150, 64, 450
+STEPS = 150
+BATCH_SIZE = 64
+TEST_SIZE = 450
 
 
 def sent_megabytes() -> float:
@@ -47,13 +49,16 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, codec: hvd.Codec | None) -
 def main() -> None:
     hvd.init()
     digits = load_digits()
-    pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
+    pixels = torch.tensor(digits.data / 16).float()
+    labels = torch.tensor(digits.target)
     # Codecs normally apply only between hosts. On a single host, force them on to try them out.
     options = {"inside_hosts": hvd.cross_size() == 1}
     for codec in (None, hvd.Int8(**options), hvd.Int4(**options), hvd.TopK(share=0.02, **options)):
-        start, sent_before = time.perf_counter(), sent_megabytes()
+        start = time.perf_counter()
+        sent_before = sent_megabytes()
         accuracy = train(pixels, labels, codec)
-        sent, seconds = sent_megabytes() - sent_before, time.perf_counter() - start
+        sent = sent_megabytes() - sent_before
+        seconds = time.perf_counter() - start
         name = type(codec).__name__ if codec else "uncompressed"
         hvd.print_rank0(f"{name:12} accuracy {accuracy:.3f}, {sent:7.2f} MB, {seconds:6.2f} s")
 

@@ -12,7 +12,11 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import TensorDataset
 
-EPOCHS, BATCH_SIZE, TEST_SIZE, RARE_COUNT, FIRST_RARE = 4, 32, 450, 8, 5
+EPOCHS = 4
+BATCH_SIZE = 32
+TEST_SIZE = 450
+RARE_COUNT = 8
+FIRST_RARE = 5
 
 
 def load_data() -> tuple[TensorDataset, TensorDataset]:

@@ -13,7 +13,10 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-SHARDS, WIDTH, STEPS, BATCH_SIZE = 2, 128, 50, 64
+SHARDS = 2
+WIDTH = 128
+STEPS = 50
+BATCH_SIZE = 64
 
 
 class ShardedMLP(nn.Module):
@@ -37,7 +40,8 @@ class ShardedMLP(nn.Module):
 
 def batches() -> list[tuple[torch.Tensor, torch.Tensor]]:
     digits = load_digits()
-    pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
+    pixels = torch.tensor(digits.data / 16).float()
+    labels = torch.tensor(digits.target)
     generator = torch.Generator().manual_seed(0)
     indices = torch.randint(len(labels), (STEPS, BATCH_SIZE), generator=generator)
     return [(pixels[batch], labels[batch]) for batch in indices]
@@ -45,7 +49,8 @@ def batches() -> list[tuple[torch.Tensor, torch.Tensor]]:
 
 def train_distributed() -> tuple[list[float], int]:
     """Returns the losses and the number of gradient elements that each rank averages per step."""
-    replicas, shard = hvd.size() // SHARDS, hvd.rank() % SHARDS
+    replicas = hvd.size() // SHARDS
+    shard = hvd.rank() % SHARDS
     # Every rank must create all process sets, in the same order.
     tensor_parallel_sets = [
         hvd.add_process_set(range(SHARDS * r, SHARDS * (r + 1))) for r in range(replicas)

@@ -14,7 +14,10 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-SECONDS, PAUSE_S, BATCH_SIZE, TEST_SIZE = 1.5, 0.05, 16, 450
+SECONDS = 1.5
+PAUSE_S = 0.05
+BATCH_SIZE = 16
+TEST_SIZE = 450
 
 
 def train(pixels: torch.Tensor, labels: torch.Tensor, staleness: float) -> tuple[float, float]:
@@ -46,7 +49,8 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, staleness: float) -> tuple
 def main() -> None:
     hvd.init()
     digits = load_digits()
-    pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
+    pixels = torch.tensor(digits.data / 16).float()
+    labels = torch.tensor(digits.target)
     for mode, staleness in {"synchronous": 0, "asynchronous": math.inf}.items():
         accuracy, rate = train(pixels, labels, staleness)
         hvd.print_rank0(f"{mode:12} accuracy {accuracy:.3f}, {rate:8.1f} samples per second")

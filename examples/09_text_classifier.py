@@ -35,10 +35,15 @@ PACKAGES = (
     "asyncio", "ctypes", "email", "http", "idlelib", "importlib",
     "logging", "multiprocessing", "tkinter", "unittest", "urllib", "xml",
 )  # fmt: skip
-LINES, MAX_SAMPLES = 3, 1500  # lines per sample; samples per package
-VOCAB_SIZE, MAX_LENGTH = 10_000, 24  # vocabulary size; tokens per sample
-EPOCHS, BATCH_SIZE, LR = 2, 64, 5e-3
-PRETRAINED_MAX_LENGTH, PRETRAINED_LR = 48, 5e-5  # a pretrained tokenizer splits words into pieces
+LINES = 3  # lines per sample
+MAX_SAMPLES = 1500  # samples per package
+VOCAB_SIZE = 10_000
+MAX_LENGTH = 24  # tokens per sample
+EPOCHS = 2
+BATCH_SIZE = 64
+LR = 5e-3
+PRETRAINED_MAX_LENGTH = 48  # a pretrained tokenizer splits words into pieces
+PRETRAINED_LR = 5e-5
 
 Texts = list[tuple[str, int]]
 
@@ -125,7 +130,8 @@ def load_texts() -> tuple[list[str], Texts, Texts]:
     """Returns the package names and the training and test sets of (text, label) pairs."""
     library = Path(sysconfig.get_path("stdlib"))
     names = [name for name in PACKAGES if (library / name).is_dir()]
-    texts, rng = [], random.Random(0)
+    texts = []
+    rng = random.Random(0)
     for label, name in enumerate(names):
         files = [path.relative_to(library / name) for path in (library / name).rglob("*.py")]
         sources = [
@@ -186,10 +192,8 @@ def classify(model: nn.Module, test: TensorDataset) -> torch.Tensor:
 
 def naive_bayes_accuracy(training: Texts, test: Texts) -> float:
     """Returns the test accuracy of a bag-of-words naive Bayes classifier."""
-    (texts, labels), (test_texts, test_labels) = (
-        zip(*training, strict=True),
-        zip(*test, strict=True),
-    )
+    texts, labels = zip(*training, strict=True)
+    test_texts, test_labels = zip(*test, strict=True)
     counter = CountVectorizer(tokenizer=tokenize, token_pattern=None, lowercase=False)
     bayes = MultinomialNB().fit(counter.fit_transform(texts), labels)
     return bayes.score(counter.transform(test_texts), test_labels)
@@ -199,7 +203,8 @@ def main() -> None:
     args = parse_arguments()
     hvd.init()
     names, training, test = load_texts()
-    training, test = training[: args.samples], test[: args.samples]
+    training = training[: args.samples]
+    test = test[: args.samples]
     if not hvd.size() <= args.batch_size <= len(training):
         raise SystemExit(
             f"--batch-size {args.batch_size} must be between the number of ranks ({hvd.size()}) "
@@ -210,10 +215,12 @@ def main() -> None:
         counts = Counter(word for text, _ in training for word in tokenize(text))
         vocab = {word: 2 + index for index, (word, _) in enumerate(counts.most_common(VOCAB_SIZE))}
         model = Classifier(len(names))
-        train_set, test_set = encode(training, vocab), encode(test, vocab)
+        train_set = encode(training, vocab)
+        test_set = encode(test, vocab)
     else:
         model = load_pretrained(args.model, len(names))
-        train_set, test_set = model.encode(training), model.encode(test)
+        train_set = model.encode(training)
+        test_set = model.encode(test)
     train(model, train_set, args)
     labels, output = classify(model, test_set).T
     if hvd.rank() == 0:

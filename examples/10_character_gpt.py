@@ -12,9 +12,13 @@ import hora.torch as hvd
 import torch
 from torch import nn
 
-CONTEXT, WIDTH, HEADS = 32, 64, 4
+CONTEXT = 32
+WIDTH = 64
+HEADS = 4
 LAYERS = 1  # more layers do not help in so few steps
-STEPS, BATCH_SIZE, LR = 200, 16, 1e-2
+STEPS = 200
+BATCH_SIZE = 16
+LR = 1e-2
 
 
 class GPT(nn.Module):

@@ -17,7 +17,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
-STEPS, BATCH_SIZE = 50, 32  # the batch size is per rank
+STEPS = 50
+BATCH_SIZE = 32  # the batch size is per rank
 
 
 def make_model() -> nn.Sequential:
@@ -36,7 +37,8 @@ def shard(model: nn.Sequential) -> nn.Module:
 def train(model: nn.Module, rank: int, size: int) -> list[float]:
     """Trains on this rank's shard of each batch and returns the losses."""
     digits = load_digits()
-    pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
+    pixels = torch.tensor(digits.data / 16).float()
+    labels = torch.tensor(digits.target)
     generator = torch.Generator().manual_seed(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     losses = []

@@ -13,7 +13,8 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, random_split
 
-EPOCHS, BATCH_SIZE = 5, 16  # the batch size is per rank
+EPOCHS = 5
+BATCH_SIZE = 16  # the batch size is per rank
 
 
 class Digits(LightningModule):

@@ -14,14 +14,18 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import TensorDataset
 
-RANKS, EPOCHS, BATCH_SIZE, TEST_SIZE = 2, 3, 32, 450
+RANKS = 2
+EPOCHS = 3
+BATCH_SIZE = 32
+TEST_SIZE = 450
 
 
 def train(lr: float) -> float:
     """Runs on each rank. Trains a digit classifier and returns its test accuracy."""
     hvd.init()
     digits = load_digits()
-    pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
+    pixels = torch.tensor(digits.data / 16).float()
+    labels = torch.tensor(digits.target)
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = hvd.DistributedOptimizer(

@@ -21,7 +21,9 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import TensorDataset
 
-RANKS, EPOCHS, BATCH_SIZE = 2, 5, 32
+RANKS = 2
+EPOCHS = 5
+BATCH_SIZE = 32
 
 
 def prepare(session: SparkSession, folder: str) -> None:

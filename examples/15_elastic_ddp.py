@@ -21,7 +21,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-STEPS, FAILING_STEP, BATCH_SIZE = 60, 30, 48  # the batch size is for all ranks together
+STEPS = 60
+FAILING_STEP = 30
+BATCH_SIZE = 48  # the batch size is for all ranks together
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--fsdp", action="store_true", help="use FSDP2 instead of DDP")

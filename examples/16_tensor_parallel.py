@@ -42,7 +42,8 @@ def main() -> None:
     args = parser.parse_args()
 
     dist.init_process_group("hora")
-    model, tokenizer = load_model(), AutoTokenizer.from_pretrained(MODEL)
+    model = load_model()
+    tokenizer = AutoTokenizer.from_pretrained(MODEL)
     inputs = tokenizer.apply_chat_template(
         [{"role": "user", "content": args.prompt}],
         add_generation_prompt=True,

@@ -11,7 +11,8 @@ import keras
 from sklearn.datasets import load_digits
 from sklearn.model_selection import train_test_split
 
-EPOCHS, GLOBAL_BATCH_SIZE = 5, 32
+EPOCHS = 5
+GLOBAL_BATCH_SIZE = 32
 
 
 def main() -> None:

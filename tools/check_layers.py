@@ -71,7 +71,8 @@ def read_table(root: Path) -> tuple[dict[str, set[str]], list[Problem]]:
         match = TABLE_LINE.match(line)
         if not match:
             continue
-        folder, depends = match[1], set((match[2] or "").split())
+        folder = match[1]
+        depends = set((match[2] or "").split())
         if folder not in LAYER_OF:
             problems.append(Problem(TABLE, number, f"{folder} has no layer in check_layers.py"))
             continue

@@ -108,7 +108,9 @@ def main() -> int:
 
 
 def _run(suite: Path, folder: Path, arguments: argparse.Namespace) -> int:
-    framework, ranks, expression = arguments.framework, arguments.np, arguments.k
+    framework = arguments.framework
+    ranks = arguments.np
+    expression = arguments.k
     options = [f"--deselect={test}" for test in _EXCEPTIONS[framework]]
     options += ["-k", expression] if expression else []
     path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))

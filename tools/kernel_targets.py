@@ -18,7 +18,8 @@ from typing import NamedTuple
 _MAGIC = struct.pack("<I", 0xBA55ED50)
 _FAT = struct.Struct("<4sHHQ")  # magic, version, size of this header, bytes that follow
 _ENTRY = struct.Struct("<HHIQ12xI")  # kind, version, header's size, code's size, …, architecture
-_PTX, _CODE = 1, 2
+_PTX = 1
+_CODE = 2
 
 
 class Targets(NamedTuple):
@@ -32,7 +33,8 @@ def _entries(library: bytes) -> Iterator[tuple[int, int]]:
     begin = library.find(_MAGIC)
     while 0 <= begin <= len(library) - _FAT.size:
         _, _, header, size = _FAT.unpack_from(library, begin)
-        offset, end = begin + header, begin + header + size
+        offset = begin + header
+        end = begin + header + size
         while header == _FAT.size and offset + _ENTRY.size <= min(end, len(library)):
             kind, _, entry_header, code, architecture = _ENTRY.unpack_from(library, offset)
             yield kind, architecture

@@ -167,7 +167,9 @@ def _describe(member: griffe.Object) -> Iterator[str]:
 
 
 def _signature(name: str, function: griffe.Function) -> str:
-    kinds, parts, has_star = griffe.ParameterKind, [], False
+    kinds = griffe.ParameterKind
+    parts = []
+    has_star = False
     for each in function.parameters:
         if each.name in ("self", "cls"):
             continue

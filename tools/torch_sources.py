@@ -76,7 +76,8 @@ def source_of(function: Any) -> str:
     if not inspect.isfunction(function):
         return "\n".join(re.findall(r"\w+\(.*\) -> .*", function.__doc__))
     text = textwrap.dedent(inspect.getsource(function))
-    lines, definition = text.splitlines(), ast.parse(text).body[0]
+    lines = text.splitlines()
+    definition = ast.parse(text).body[0]
     if ast.get_docstring(definition) is not None:
         del lines[definition.body[0].lineno - 1 : definition.body[0].end_lineno]
     return "\n".join(line for line in lines if line.strip()[:1] not in ("", "#"))
@@ -95,7 +96,8 @@ def main() -> int:
     options.add_argument("--record", action="store_true")
     arguments = parser.parse_args()
     os.environ["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"  # hora would install its patches
-    sources, reviews = replaced_sources(), read_reviews()
+    sources = replaced_sources()
+    reviews = read_reviews()
     version = sys.modules["torch"].__version__.partition("+")[0]
     keys = [
         (name, hashlib.sha256(text.encode()).hexdigest()[:12]) for name, text in sources.items()

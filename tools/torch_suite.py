@@ -53,7 +53,9 @@ KNOWN = {
     "test_reduce_checks": _EXPECTS_ROOT_TENSOR,
 }
 OTHER_MESSAGE = "passed, except for the text of an error message"
-PASSED, SKIPPED, NOT_RUN = "passed", "skipped", "did not run"
+PASSED = "passed"
+SKIPPED = "skipped"
+NOT_RUN = "did not run"
 Test = Callable[[str], None]  # takes the path of a new file for the rendezvous
 
 
@@ -85,7 +87,8 @@ def run_on(args: argparse.Namespace, backend: str, words: list[str]) -> dict[str
     if args.shared:
         words = ["--shared", str(args.shared), *words]
     if args.file:
-        launcher, words = [], ["--file", str(args.file), *words]
+        launcher = []
+        words = ["--file", str(args.file), *words]
     with tempfile.TemporaryDirectory() as folder:
         for part in ("barrier", "test_dir", "init_dir"):
             Path(folder, part).mkdir()
@@ -199,13 +202,15 @@ def _tests_of_folder(folder: Path) -> Iterator[tuple[str, Test]]:
 
 def _run_test(kind: Any, name: str, file: str) -> None:
     test = kind(name)
-    test.rank, test.file_name = int(os.environ["RANK"]), file
+    test.rank = int(os.environ["RANK"])
+    test.file_name = file
     getattr(test, name)()
 
 
 def _tests_of_file(path: Path) -> Iterator[tuple[str, Any]]:
     """Yields the unittest cases of a file, which may be part of a package."""
-    parts, folder = [path.stem], path.resolve().parent
+    parts = [path.stem]
+    folder = path.resolve().parent
     while (folder / "__init__.py").exists():
         parts, folder = [folder.name, *parts], folder.parent
     sys.path.insert(0, str(folder))
@@ -229,7 +234,8 @@ def run_in_children(folder: Path, tests: dict[str, Any]) -> Iterator[tuple[str, 
     """Yields each test's name and outcome. Each test has its own group of processes."""
     for name, test in tests.items():
         print(f"--- {name}", flush=True)
-        outcome, mismatches = folder / f"{name}.outcome", folder / f"{name}.mismatches"
+        outcome = folder / f"{name}.outcome"
+        mismatches = folder / f"{name}.mismatches"
         outcome.write_text(f"crashed, or timed out after {FILE_LIMIT_S} s")
         if (child := os.fork()) == 0:
             try:

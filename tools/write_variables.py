@@ -136,8 +136,10 @@ def cpp_constant(variable: Variable) -> str:
 
 def cpp_definition(variable: Variable) -> str:
     """Returns the C++ definition of a variable's spec; env_spec.h declares the types."""
-    constant, spec = cpp_constant(variable), variable.spec
-    fields, prefix = [f'"{variable.name}"'], ""
+    constant = cpp_constant(variable)
+    spec = variable.spec
+    fields = [f'"{variable.name}"']
+    prefix = ""
     if isinstance(spec, env_vars.ChoiceSpec):
         choices = ", ".join(f'"{choice}"' for choice in spec.choices)
         prefix = f"inline constexpr std::string_view {constant}Choices[] = {{\n    {choices}}};\n"

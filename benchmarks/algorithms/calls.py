@@ -56,7 +56,8 @@ def bytes_sent_by(call: Call, *interfaces: str) -> int:
 
 def training_step(variant: str) -> Call:
     """Returns a step of an MLP with 2.1 million parameters. "DDP" variants run on Gloo."""
-    sizes, inputs = [512, 1024, 1024, 512], torch.randn(32, 512)
+    sizes = [512, 1024, 1024, 512]
+    inputs = torch.randn(32, 512)
     # With ReLU, the gradients of inactive units would be zeros, which the transport omits.
     model = nn.Sequential(*(nn.Sequential(nn.Linear(*pair), nn.Tanh()) for pair in pairwise(sizes)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -104,7 +105,8 @@ def straggler_steps(staleness: float, probability: float, factor: int, seconds: 
     generator = random.Random(hvd.rank())
     optimizer.step()  # connects to the servers
     hvd.barrier()
-    end, steps = time.monotonic() + seconds, 0
+    end = time.monotonic() + seconds
+    steps = 0
     while time.monotonic() < end:
         is_slow = generator.random() < probability if probability else hvd.rank() == 0
         time.sleep(STEP_S * (factor if is_slow else 1))
@@ -122,18 +124,21 @@ def server_step(servers: int, tensor_bytes: int) -> Call:
 def local_sgd_wait(overlap: int, rounds: int) -> float:
     """Returns the seconds that a synchronization of LocalSGD adds to the steps."""
     every = 32
-    optimizer, times = optimizer_of(hvd.LocalSGD(every, overlap=overlap), PARAMETERS), []
+    optimizer = optimizer_of(hvd.LocalSGD(every, overlap=overlap), PARAMETERS)
+    times = []
     for _ in range(every * rounds + overlap):
         time.sleep(STEP_S)
         times.append(seconds_of(optimizer.step))
-    starts, ends = times[every - 1 :: every], times[every + overlap - 1 :: every]
+    starts = times[every - 1 :: every]
+    ends = times[every + overlap - 1 :: every]
     waits = starts + (ends if overlap else [])
     return (sum(waits) - len(waits) * statistics.median(times)) / rounds
 
 
 def concurrent_allreduces(rounds: int) -> dict[str, float]:
     """Times a 64 MiB allreduce "alone", "both" with a 4 KiB allreduce, and that "small" one."""
-    large, small = torch.ones(64 * MIB // 4), torch.ones(4 * KIB // 4)
+    large = torch.ones(64 * MIB // 4)
+    small = torch.ones(4 * KIB // 4)
     times: dict[str, list[float]] = {"alone": [], "both": [], "small": []}
 
     def both() -> None:

@@ -30,7 +30,8 @@ from benchmarks.goals.jobs import JobPool
 from benchmarks.goals.peers import UnavailableError
 
 EVAL_STEPS = 16, 32, 64, 128  # LocalSGD synchronizes at each of these steps
-BATCH, TEST_SAMPLES = 32, 450
+BATCH = 32
+TEST_SAMPLES = 450
 
 
 def variants() -> dict[str, dict[str, Any]]:
@@ -118,7 +119,9 @@ def compute_seconds() -> float:
 
 def learning_curve(variant: str, seed: int) -> list[Record]:
     """Returns the test accuracy, and the mean of the hosts' bytes sent, at each of EVAL_STEPS."""
-    training, megabytes, records = Training(variants()[variant], seed), 0.0, []
+    training = Training(variants()[variant], seed)
+    megabytes = 0.0
+    records = []
     for steps in EVAL_STEPS:
         megabytes += hvd.metric_average(bytes_sent_by(partial(training.run, steps), "eth0") / 1e6)
         record = {"variant": variant, "steps": steps, "megabytes": megabytes}

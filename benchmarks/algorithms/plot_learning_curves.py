@@ -21,7 +21,8 @@ from benchmarks.goals.results import RESULTS, ROOT
 
 Record = dict[str, Any]
 Point = tuple[float, float, float]  # steps, megabytes, accuracy
-CURVES, PAGES = RESULTS / "learning_curves.jsonl", ROOT / "docs" / "concepts"
+CURVES = RESULTS / "learning_curves.jsonl"
+PAGES = ROOT / "docs" / "concepts"
 COMPUTE_ONLY = "a step of one rank"
 BASELINE = "allreduce"
 # For each page, the variants to plot and their legend labels.

@@ -15,7 +15,8 @@ import sys
 import time
 from collections import deque
 
-_TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
+_TUNSETIFF = 0x400454CA
+_TUNSETOFFLOAD = 0x400454D0
 _TAP_WITH_VIRTIO_HEADER = 0x0002 | 0x1000 | 0x4000  # IFF_TAP | IFF_NO_PI | IFF_VNET_HDR
 _CHECKSUM_AND_SEGMENTATION = 0x1 | 0x2  # a frame then holds up to 64 KiB, which saves CPU time
 _DESTINATION = slice(10, 16)  # follows the virtio header
@@ -50,7 +51,8 @@ def forward(poller: select.epoll, taps: dict[bytes, int], delay_s: float) -> Non
 
 def main() -> None:
     delay_ms, *addresses = sys.argv[1:]
-    poller, taps = select.epoll(), {}
+    poller = select.epoll()
+    taps = {}
     for index, address in enumerate(addresses):
         tap = taps[bytes.fromhex(address.replace(":", ""))] = open_tap(f"tap{index}")
         poller.register(tap, select.EPOLLIN)

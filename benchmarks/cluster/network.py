@@ -25,8 +25,12 @@ from typing import TypeVar
 
 MAX_HOSTS = 254
 _MAX_HOSTS_WITH_ARP = 16  # all namespaces share one table of 1,024 dynamic entries
-_CLONE_NEWNS, _CLONE_NEWUTS, _CLONE_NEWNET = 0x20000, 0x4000000, 0x40000000
-_MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
+_CLONE_NEWNS = 0x20000
+_CLONE_NEWUTS = 0x4000000
+_CLONE_NEWNET = 0x40000000
+_MS_BIND = 0x1000
+_MS_REC = 0x4000
+_MS_SLAVE = 0x80000
 _UPLINK = ("up0", "up1")
 _network_ids = itertools.count(1)
 _Self = TypeVar("_Self", bound="Network")
@@ -114,7 +118,8 @@ class Network:
 
     def cores(self, name: str) -> list[int]:
         """Returns the host's share of the cores, or all cores if there are fewer than hosts."""
-        cores, size = sorted(os.sched_getaffinity(0)), len(self.names)
+        cores = sorted(os.sched_getaffinity(0))
+        size = len(self.names)
         return cores if len(cores) < size else cores[self.names.index(name) :: size]
 
     def racks(self) -> str:
@@ -166,7 +171,8 @@ class Network:
         for index, device in enumerate(self.interfaces):
             lines += [f"link add br{index} up type bridge"]
             for name in self.names:
-                port, peer = f"{name}-{device}", f"name {device} netns {self.namespace(name)}"
+                port = f"{name}-{device}"
+                peer = f"name {device} netns {self.namespace(name)}"
                 lines += [f"link add {port} type veth peer {peer}"]
                 lines += [f"link set {port} master br{index} up"]
         _run_batch("ip", self._switch, lines)

@@ -147,7 +147,8 @@ def fork_ranks(
         "OMP_NUM_THREADS": "1",
         **(variables or {}),
     }
-    ranks, processes = Ranks(timeout_s), []
+    ranks = Ranks(timeout_s)
+    processes = []
     try:
         for host, count in enumerate(ranks_per_host):
             name = network.names[host]

@@ -86,7 +86,9 @@ def main() -> int:
         for variable in [name for name in os.environ if name.startswith(("HORA_", "OMP_"))]:
             del os.environ[variable]
     bench = Bench(args.quick, args.seconds, args.reference_python)
-    run, summary, first_start = results.describe_run(), [], time.monotonic()
+    run = results.describe_run()
+    summary = []
+    first_start = time.monotonic()
     for name in args.goals:
         print(f"{name}: {GOALS[name].__doc__}", flush=True)
         start = time.monotonic()

@@ -25,7 +25,8 @@ def two_hosts(mbit: int, backend: str = "tcp") -> JobSpec:
 @goal("A2")
 def parameter_servers_with_stragglers(bench: Bench) -> None:
     """Parameter servers with stragglers, against synchronous training."""
-    job, seconds = bench.jobs.get(JobSpec(ranks=(4,), servers=2)), 0.5 if bench.is_quick else 5
+    job = bench.jobs.get(JobSpec(ranks=(4,), servers=2))
+    seconds = 0.5 if bench.is_quick else 5
     for case, slowdown, limits in (
         (
             "10% of all steps take 5 times as long",
@@ -58,7 +59,8 @@ def parameter_server_scaling(bench: Bench) -> None:
 @goal("A4")
 def local_sgd_overlap(bench: Bench) -> None:
     """Wait time of LocalSGD without and with overlap, at 100 Mbit/s."""
-    job, rounds = bench.jobs.get(two_hosts(100)), 1 if bench.is_quick else 5
+    job = bench.jobs.get(two_hosts(100))
+    rounds = 1 if bench.is_quick else 5
     without, overlapped = (job.call(calls.local_sgd_wait, steps, rounds)[0] for steps in (0, 24))
     bench.record("local-sgd", "wait time", {"without overlap": without, "with overlap": overlapped})
     bench.at_least("reduction", without / max(overlapped, 1e-9), 10)
@@ -76,7 +78,8 @@ def small_allreduce_during_large(bench: Bench) -> None:
 @goal("A6")
 def gossip_traffic_and_pause(bench: Bench) -> None:
     """Traffic of gossip against allreduce, and the effect of a paused rank."""
-    job, pause_s = bench.jobs.get(two_hosts(1000, "flat-tcp")), 2  # also counts bytes within a host
+    job = bench.jobs.get(two_hosts(1000, "flat-tcp"))  # also counts bytes within a host
+    pause_s = 2
     allreduce, gossip = (job.call(calls.step_megabytes, x)[0] for x in (False, True))
     bench.at_least("traffic reduction", allreduce / gossip, 1.49)
     waited_s = job.call(calls.gossip_step_seconds, pause_s)[1]  # not a neighbor of the last rank
@@ -115,7 +118,8 @@ def codec_steps_on_slow_link(bench: Bench) -> None:
 @goal("S2")
 def codecs_on_fast_link(bench: Bench) -> None:
     """Allreduce of 32 MiB and training step with codecs, at 1 Gbit/s."""
-    job, size = two_hosts(1000), bench.size(32 * MIB)
+    job = two_hosts(1000)
+    size = bench.size(32 * MIB)
     codecs = ("uncompressed", "Int8", "Int4")
     variants = [Variant(x, calls.compressed_allreduce, (x, size), job) for x in codecs]
     times = bench.times(variants, seconds=5)

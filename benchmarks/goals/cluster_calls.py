@@ -32,7 +32,8 @@ def _no_check() -> None:
 
 
 def _init() -> Prepared:
-    worker.rank, worker.size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    worker.rank = int(os.environ["RANK"])
+    worker.size = int(os.environ["WORLD_SIZE"])
 
     def check() -> None:
         if isinstance(dist.group.WORLD, HoraProcessGroup) != (
@@ -80,7 +81,8 @@ def _array_collective(op: str) -> Prepared:
     array = source.copy_(collectives.input_of(worker.rank, source.numel())).numpy()
     options = {"allreduce": {"op": hora.Sum}, "reducescatter": {"op": hora.Sum}}
     options["broadcast"] = {"root_rank": 0}
-    function, outputs = partial(getattr(hora, op), array, name=op, **options.get(op, {})), []
+    function = partial(getattr(hora, op), array, name=op, **options.get(op, {}))
+    outputs = []
     return (
         lambda: outputs.append(function()),
         lambda: collectives.check(op, source, torch.tensor(outputs[0])),
@@ -93,7 +95,9 @@ def _add_process_set() -> Prepared:
     return lambda: hora.add_process_set(list(next(members))), _no_check
 
 
-INIT, NEW_GROUP, ADD_PROCESS_SET = "`init_process_group`", "`new_group`", "`add_process_set`"
+INIT = "`init_process_group`"
+NEW_GROUP = "`new_group`"
+ADD_PROCESS_SET = "`add_process_set`"
 DDP_STEP = "DDP step, 3 MB"
 _SIZES = {
     "all_reduce": (4, 128 * KIB),
@@ -125,7 +129,8 @@ _FACTORIES["`reduce`, 4 B"] = partial(_collective, "reduce", 4)
 _FACTORIES[DDP_STEP] = _ddp_step
 _FACTORIES[ADD_PROCESS_SET] = _add_process_set
 
-COMPARED_CALLS, ARRAY_CALLS = list(_COMPARED), list(_ARRAYS)
+COMPARED_CALLS = list(_COMPARED)
+ARRAY_CALLS = list(_ARRAYS)
 SMALLEST_CALLS = ["`barrier`", *(name for name in _FACTORIES if name.endswith(", 4 B"))]
 
 _prepared: list[Call] = []

@@ -166,7 +166,8 @@ def compare_on_link(
     bench: Bench, label: str, nbytes: int, link: Link, *, has_tls: bool = False
 ) -> dict[str, float]:
     """Records an allreduce between two hosts, and returns the time of each library."""
-    job, size = JobSpec(link=link), bench.size(nbytes)
+    job = JobSpec(link=link)
+    size = bench.size(nbytes)
     own_job = job if has_tls else replace(job, variables=REPLACE_GLOO)
     gloo_args = ("gloo", "all_reduce", size)
     variants = [
@@ -197,5 +198,6 @@ def link_utilization(bench: Bench) -> None:
         two = compare_on_link(bench, "two interfaces of 1 Gbit/s", 16 * MIB, Link(2, mbit=1000))
         bench.at_least("two interfaces against one, speedup", one["hora"] / two["hora"], 1.8)
     with bench.part():
-        label, link = "round trip of 50 ms", Link(delay_ms=25)
+        label = "round trip of 50 ms"
+        link = Link(delay_ms=25)
         check_speedup(bench, label, compare_on_link(bench, label, 16 * MIB, link), 2)

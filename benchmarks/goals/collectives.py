@@ -76,7 +76,8 @@ def hvd_call(op: str, source: torch.Tensor) -> Call:
 
 
 def deepspeed_allreduce(nbytes: int) -> Call:
-    allreduce, tensor = peers.deepspeed_allreduce(), torch.empty(nbytes // 4)
+    allreduce = peers.deepspeed_allreduce()
+    tensor = torch.empty(nbytes // 4)
     return checked("allreduce", lambda: allreduce(tensor), tensor, tensor)
 
 
@@ -84,7 +85,8 @@ def mpi_collective(op: str, nbytes: int) -> Call:
     from mpi4py.MPI import COMM_WORLD, IN_PLACE
 
     source, output = buffers(op, nbytes)
-    send, receive = source.numpy(), output.numpy()
+    send = source.numpy()
+    receive = output.numpy()
     call = {
         "allreduce": lambda: COMM_WORLD.Allreduce(IN_PLACE, receive),
         "allgather": lambda: COMM_WORLD.Allgather(send, receive),
@@ -110,7 +112,8 @@ DIST_FUNCTIONS = {
 
 def dist_collective(backend: str, function: str, nbytes: int) -> Call:
     """Returns a blocking ``torch.distributed`` call."""
-    op, group = DIST_FUNCTIONS[function], process_group(backend)
+    op = DIST_FUNCTIONS[function]
+    group = process_group(backend)
     source, output = buffers(op, nbytes)
     call = dist_call(function, source, output, group)
     return _checked_barrier(call) if op == "barrier" else checked(op, call, source, output)
@@ -146,8 +149,10 @@ def dist_call(
     async_op: bool = False,
 ) -> Call:
     """Returns a call of ``function`` on the given buffers. The root is rank 0."""
-    sources, outputs = list(source.chunk(worker.size)), list(output.chunk(worker.size))
-    total, is_root = dist.ReduceOp.SUM, worker.rank == 0
+    sources = list(source.chunk(worker.size))
+    outputs = list(output.chunk(worker.size))
+    total = dist.ReduceOp.SUM
+    is_root = worker.rank == 0
     return {
         "all_reduce": lambda: dist.all_reduce(source, total, group, async_op),
         "broadcast": lambda: dist.broadcast(source, 0, group, async_op),

@@ -28,13 +28,16 @@ class StopAtLoss(transformers.TrainerCallback):
     """Records the last evaluation, and ends the training at the target loss."""
 
     def __init__(self, target: float) -> None:
-        self.target, self.start, self.result = target, 0.0, {}
+        self.target = target
+        self.start = 0.0
+        self.result = {}
 
     def on_train_begin(self, *_: Any, **__: Any) -> None:
         self.start = time.monotonic()
 
     def on_evaluate(self, _: Any, state: Any, control: Any, metrics: dict, **__: Any) -> None:
-        seconds, loss = time.monotonic() - self.start, metrics["eval_loss"]
+        seconds = time.monotonic() - self.start
+        loss = metrics["eval_loss"]
         self.result = {"steps": state.global_step, "seconds": seconds, "loss": loss}
         control.should_training_stop |= loss <= self.target
 

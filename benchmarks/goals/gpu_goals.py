@@ -56,7 +56,8 @@ def packing_against_copies(bench: Bench) -> None:
 def launch_latency(bench: Bench) -> None:
     """Time from the submission of an operation to its launch, on one rank that calls NCCL."""
     require_gpu(bench)
-    job, samples = bench.jobs.get(WITH_NCCL), 10 if bench.is_quick else 1000
+    job = bench.jobs.get(WITH_NCCL)
+    samples = 10 if bench.is_quick else 1000
     for operation in calls.LAUNCHES:
         for nbytes in (4, MIB, 64 * MIB):
             (times,) = job.call(calls.launch_seconds, operation, bench.size(nbytes), samples)

@@ -47,7 +47,8 @@ def main(model_name: str, data_file: str, result_file: str, step_count: str) -> 
     transformers.logging.disable_progress_bar()
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    examples, steps = json.loads(Path(data_file).read_text(encoding="utf-8")), int(step_count)
+    examples = json.loads(Path(data_file).read_text(encoding="utf-8"))
+    steps = int(step_count)
     tokenizer = transformers.AutoTokenizer.from_pretrained(model_name)
     model = transformers.AutoModelForSequenceClassification.from_pretrained(
         model_name, num_labels=len({label for _, label in examples})
@@ -59,7 +60,8 @@ def main(model_name: str, data_file: str, result_file: str, step_count: str) -> 
         return {**inputs, "labels": torch.tensor([label for _, label in pairs])}
 
     # The baseline precedes hvd.init(), which starts a thread that would slow it down.
-    local, batches = copy.deepcopy(model), [encode(examples[:BATCH_SIZE])] * (1 + steps // 2)
+    local = copy.deepcopy(model)
+    batches = [encode(examples[:BATCH_SIZE])] * (1 + steps // 2)
     result = {"local": train(local, torch.optim.AdamW(local.parameters(), LEARNING_RATE), batches)}
 
     hvd.init()

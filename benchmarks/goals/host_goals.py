@@ -127,7 +127,9 @@ def idle_rank(bench: Bench, python: str) -> None:
 
 
 def one_host_collectives(bench: Bench, python: str) -> None:
-    mpi_jobs, has_deepspeed, has_horovod = [], False, False
+    mpi_jobs = []
+    has_deepspeed = False
+    has_horovod = False
     for name in peers.MPI:
         with bench.part():
             peers.mpiexec(name)
@@ -144,7 +146,8 @@ def one_host_collectives(bench: Bench, python: str) -> None:
         "alltoall": "all_to_all_single",
     }.items():
         for nbytes in (4, 64 * KIB, MIB, 64 * MIB) if op == "allreduce" else (MIB, 64 * MIB):
-            case, size = f"{op}, {format_size(nbytes)}", bench.size(nbytes)
+            case = f"{op}, {format_size(nbytes)}"
+            size = bench.size(nbytes)
             variants = [Variant("hora", hvd_collective, (op, size))]
             variants += [Variant("Gloo", dist_collective, ("gloo", function, size))]
             variants += [Variant("MPI", mpi_collective, (op, size), job) for job in mpi_jobs]
@@ -180,7 +183,8 @@ def training_step_times(bench: Bench, python: str, limit: float) -> None:
 
 def generation(bench: Bench, python: str) -> None:
     # Transformers shards a model over the default group, so each backend needs a job of its own.
-    job, case = JobSpec(packages=("Transformers", "Accelerate")), "SmolLM2-135M-Instruct, one token"
+    job = JobSpec(packages=("Transformers", "Accelerate"))
+    case = "SmolLM2-135M-Instruct, one token"
     gloo_job = replace(job, variables=(("HORA_REPLACE_GLOO", "0"),))
     variants = [
         Variant("hora", training_steps.generation, ("hora",), job),

@@ -150,7 +150,8 @@ class JobPool(ExitStack):
         """
         secret = self.enter_context(tempfile.NamedTemporaryFile("w"))  # noqa: SIM115
         print(secrets.token_hex(32), file=secret, flush=True)
-        variables, addresses = dict(spec.variables, HORA_SECRET_FILE=secret.name), []
+        variables = dict(spec.variables, HORA_SECRET_FILE=secret.name)
+        addresses = []
         for index in range(spec.servers):
             host, interface = (network.names[index], 0) if spec.ranks[1] else ("h2", index)
             addresses.append(f"{network.address(host, interface)}:{SERVER_PORT}")
@@ -222,7 +223,8 @@ def launch_horovod(
 @contextmanager
 def launch_mpi(network: Network, name: str) -> Iterator[Ranks]:
     """Yields one rank on each host, which uses the library ``name`` of ``peers.NETWORK_MPI``."""
-    prefix, hosts = peers.install_network_mpi(), network.names
+    prefix = peers.install_network_mpi()
+    hosts = network.names
     variables = [*peers.NETWORK_MPI[name], peers.preload("sleeping_poll")]
     variables += [f"LD_LIBRARY_PATH={prefix}/lib", f"PYTHONPATH={peers.python_path('mpi4py')}"]
     mpiexec = [f"{prefix}/bin/mpiexec", "--allow-run-as-root", "--bind-to", "none"]

@@ -96,7 +96,8 @@ class Bench:
 
     def measure(self, function: GoalFunction) -> Outcome:
         """Runs a goal and stops its jobs."""
-        self._outcome, self.jobs = Outcome(), JobPool()
+        self._outcome = Outcome()
+        self.jobs = JobPool()
         with self.part(), self.jobs:
             function(self)
         return self._outcome
@@ -162,7 +163,8 @@ class Bench:
     def _interleave(timers: list[Timer], seconds: float) -> None:
         for timer in timers:
             timer.samples.clear()
-        rounds, deadline = 0, time.monotonic() + seconds
+        rounds = 0
+        deadline = time.monotonic() + seconds
         while rounds < MIN_ROUNDS or time.monotonic() < deadline:
             for timer in timers[:: -1 if rounds % 2 else 1]:
                 timer.take_turn()

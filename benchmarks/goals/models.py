@@ -60,10 +60,8 @@ class BasicBlock(nn.Module):
     def __init__(self, channels: int, width: int) -> None:
         super().__init__()
         stride = width // channels
-        self.first, self.second = (
-            convolution(channels, width, 3, stride),
-            convolution(width, width, 3),
-        )
+        self.first = convolution(channels, width, 3, stride)
+        self.second = convolution(width, width, 3)
         self.shortcut = convolution(channels, width, 1, stride) if stride > 1 else nn.Identity()
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:

@@ -50,7 +50,8 @@ def _mpi_call(op: str, source: np.ndarray, output: np.ndarray) -> Call:
 
 def prepare(is_mpi: bool, op: str, nbytes: int) -> None:
     """Selects the call. ``nbytes`` is the size of the input or output, whichever is larger."""
-    size, count = worker.size, max(1, nbytes // 4)
+    size = worker.size
+    count = max(1, nbytes // 4)
     part = max(1, count // size)
     counts = {"allgather": (part, part * size), "reducescatter": (part * size, part)}.get(op)
     source = np.empty(counts[0] if counts else count, np.float32)
@@ -59,7 +60,8 @@ def prepare(is_mpi: bool, op: str, nbytes: int) -> None:
     expected = {"allgather": np.arange(1, size + 1).repeat(part), "broadcast": 1}.get(op, total)
 
     make_call = _mpi_call if is_mpi else _horovod_call if worker.hvd else _torch_call
-    call, returned = make_call(op, source, output), [None]
+    call = make_call(op, source, output)
+    returned = [None]
 
     def run() -> None:
         returned[0] = call()

@@ -61,7 +61,9 @@ class Setup:
         return ", ".join([*parts, self.congestion_control.upper()])
 
 
-SWITCH, RACKS, DISTANT = Setup(mbit=500), Setup(uplink_mbit=400), Setup(delay_ms=12)
+SWITCH = Setup(mbit=500)
+RACKS = Setup(uplink_mbit=400)
+DISTANT = Setup(delay_ms=12)
 NETWORKS = {"Switch": SWITCH, "Racks": RACKS, "Distant": DISTANT}
 
 
@@ -147,10 +149,12 @@ def time_libraries(
     pause_s: float = 0,
 ) -> Timing:
     """The calls of one library are consecutive, because a pause changes TCP's windows."""
-    timing, repetitions = Timing({}, 0), 1 if bench.is_quick else repetitions
+    timing = Timing({}, 0)
+    repetitions = 1 if bench.is_quick else repetitions
     for name, job in jobs.items():
         job.call(network_calls.prepare, name in peers.NETWORK_MPI, call[0], bench.size(call[1]))
-        carried, before = network.uplink_bytes(), processor_ticks()
+        carried = network.uplink_bytes()
+        before = processor_ticks()
         timing.seconds[name] = min(time_once(job, pause_s) for _ in range(repetitions))
         if name == "hora":
             idle, stolen, total = (b - a for a, b in zip(before, processor_ticks(), strict=True))
@@ -224,7 +228,8 @@ def collectives_on_distant_hosts(bench: Bench) -> None:
 def ddp_step_on_distant_hosts(bench: Bench) -> None:
     """DDP step with 3 MB of gradients on 16 distant hosts."""
     for name in CONGESTION_CONTROLS:
-        setup, seconds = replace(DISTANT, hosts=16, congestion_control=name), {}
+        setup = replace(DISTANT, hosts=16, congestion_control=name)
+        seconds = {}
         with bench.part(), emulated(bench, setup) as network:
             for library in ("hora", "Gloo"):
                 with torch_job(network, library) as job:
@@ -297,7 +302,8 @@ def download_model(name: str) -> str:
 def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, float]:
     """Records the times to reach Gloo's validation loss. A run measures each network only once."""
     if (key := ("fine-tuning", case)) not in bench.shared:
-        model, steps = download_model(MODEL), 1 if bench.is_quick else TRAINING_STEPS
+        model = download_model(MODEL)
+        steps = 1 if bench.is_quick else TRAINING_STEPS
         with emulated(bench, setup) as network:
             runs = {"Gloo": fine_tune(network, "Gloo", [model, "classify", str(steps)])}
             # Other rounding must not cost an evaluation interval.

@@ -46,7 +46,8 @@ def main() -> None:
     bench = Bench()
     for transport, variables in TRANSPORTS.items():
         jobs = {"new": JobSpec(variables), "old": JobSpec(variables, python=args.python)}
-        samples, idle = defaultdict(list), []
+        samples = defaultdict(list)
+        idle = []
         for _ in range(args.jobs):
             with bench.jobs:
                 # Gloo's thread is not idle, so this precedes the use of torch.distributed.

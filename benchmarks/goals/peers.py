@@ -142,7 +142,8 @@ def install_horovodrun(folder: Path) -> Path:
 def build_reference() -> str:
     """Builds the earlier version of hora, if necessary, and returns an interpreter that has it."""
     folder = FOLDER / f"hora-{REFERENCE_COMMIT}-torch-{torch.__version__}"
-    python, name = folder / "bin" / "python", f"hora {REFERENCE_COMMIT}"
+    python = folder / "bin" / "python"
+    name = f"hora {REFERENCE_COMMIT}"
     if not (folder / ".installed").exists():
         print(f"Building {name} into {folder}", flush=True)
         _create_environment(folder)  # its own hora takes precedence
@@ -180,7 +181,8 @@ def python_path(*names: str) -> str:
 
 def mpiexec(name: str) -> list[str]:
     """Returns the launcher of an MPI implementation. Its ranks can import mpi4py."""
-    prefix, (library, variables) = install(name), MPI[name]
+    prefix = install(name)
+    library, variables = MPI[name]
     return [
         "env",
         *(variable.format(prefix=prefix) for variable in variables),

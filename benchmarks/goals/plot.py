@@ -54,14 +54,16 @@ def draw(tables: Tables, target: Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.ticker import LogLocator
 
-    names, legend = panels(tables), {}
+    names = panels(tables)
+    legend = {}
     tables = {name: _shown_rows(tables, name) for name in names}
     # The panels are stacked, so that the text keeps its size at the width of a page.
     heights = [1.2 + 0.21 * len(tables[name]) for name in names]
     figure = Figure(figsize=(7, 0.5 + sum(heights)), layout="constrained")
     grid = figure.subplots(nrows=len(names), squeeze=False, height_ratios=heights)
     for axes, name in zip(grid.flat, names, strict=True):
-        (title, label, factor), rows = PANELS[name], list(tables[name].values())
+        title, label, factor = PANELS[name]
+        rows = list(tables[name].values())
         for library, style in STYLES.items():
             lines = [line for line, row in enumerate(rows) if library in row.values]
             if values := [factor * rows[line].values[library] for line in lines]:
@@ -84,7 +86,8 @@ def draw_chart(tables: Tables, target: Path) -> None:
     figure = Figure(figsize=(11, 2.7 * max(2, len(mosaic))), layout="constrained")
     for name, axes in figure.subplot_mosaic(mosaic or [["efficiency"]]).items():
         title, label, libraries = CHART[name]
-        rows, height = _shown_rows(tables, name), 0.8 / len(libraries)
+        rows = _shown_rows(tables, name)
+        height = 0.8 / len(libraries)
         for index, library in enumerate(libraries):
             values = [row.values.get(library, math.nan) for row in rows.values()]
             offsets = [line + (index + 0.5) * height - 0.4 for line in range(len(rows))]

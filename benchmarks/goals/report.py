@@ -28,8 +28,10 @@ from benchmarks.goals.results import (
 )
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
-PAGE, README = ROOT / "docs" / "guides" / "benchmarks.md", ROOT / "README.md"
-PLOT, CHART = PAGE.with_suffix(".svg"), ROOT / "docs" / "overview-results.svg"
+PAGE = ROOT / "docs" / "guides" / "benchmarks.md"
+README = ROOT / "README.md"
+PLOT = PAGE.with_suffix(".svg")
+CHART = ROOT / "docs" / "overview-results.svg"
 PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
@@ -105,7 +107,8 @@ def fine_tuning(tables: Tables) -> str:
     columns = {GLOO_FP16: GLOO_FP16, "hora": "hora", "int8": "hora with `--compress int8`"}
     lines = []
     for case, row in tables.get("fine-tuning", {}).items():
-        gloo, others = row.values["Gloo"], map(row.values.get, columns)
+        gloo = row.values["Gloo"]
+        others = map(row.values.get, columns)
         cells = (f"{x:.1f} s ({gloo / x:.1f}×)" if x else "–" for x in others)
         lines.append([case, f"{gloo:.1f} s", *cells])
     return table(["Network", "Gloo", *columns.values()], lines) if lines else ""

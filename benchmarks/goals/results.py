@@ -12,11 +12,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
-KIB, MIB = 1 << 10, 1 << 20
+KIB = 1 << 10
+MIB = 1 << 20
 TRIPS = "round trips"
 ONE_PROCESS = "One process"  # the column of a program that is not distributed
 # The columns of the training steps between hosts, beside "hora" and "Horovod".
-WITHOUT_TLS, DDP_ON_HORA, DDP_ON_GLOO = "hora without TLS", "DDP on hora", "DDP on Gloo"
+WITHOUT_TLS = "hora without TLS"
+DDP_ON_HORA = "DDP on hora"
+DDP_ON_GLOO = "DDP on Gloo"
 GLOO_FP16 = "Gloo with `fp16_compress_hook`"
 NO_COMMUNICATION = "no communication"
 
@@ -48,7 +51,8 @@ def format_value(value: float, unit: str) -> str:
     if unit == "s":
         value, unit = (1e6 * value, "µs") if value < 1e-3 else (1e3 * value, "ms")
     elif unit == "B":
-        value, unit = value / MIB, "MiB"
+        value = value / MIB
+        unit = "MiB"
     number = f"{value:,.0f}" if value >= 100 else f"{round(value, 3):.3g}"
     return f"{number}{unit}" if unit[:1] in ("", "×", "%") else f"{number} {unit}"
 

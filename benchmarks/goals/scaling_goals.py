@@ -66,8 +66,10 @@ def emulated_gradients() -> list[Gradients]:
     """Returns about 26 MB of gradients each, in the proportions of ResNet-50 and BERT-base."""
     with torch.device("meta"):
         resnet = [[each.numel() for each in layer.parameters()] for layer in resnet50()]
-    width, inner = 768, 3072
-    linear, norm = [width * width, width], [width, width]
+    width = 768
+    inner = 3072
+    linear = [width * width, width]
+    norm = [width, width]
     block = [*linear * 4, *norm, width * inner, inner, inner * width, width, *norm]
     embeddings = [30_522 * width, 512 * width, 2 * width, *norm]
     return [
@@ -89,7 +91,8 @@ def training_jobs(
     horovod = {"Horovod": "horovod"}
     if is_real:
         horovod[f"Horovod, {NO_COMMUNICATION}"] = ""
-    layout, started = [ranks_per_host] * len(network.names), {}
+    layout = [ranks_per_host] * len(network.names)
+    started = {}
     shared = jobs.QUIET | {"HORA_RACKS": network.racks()}
     with ExitStack() as stack:
         for name, (library, variables) in forked.items():
@@ -128,7 +131,8 @@ def time_steps(
     steps: dict[str, list[Step]] = {name: [] for name in started}
     warmup = DISTANT_WARMUP_STEPS if is_distant else WARMUP_STEPS
     if bench.is_quick:
-        warmup, rounds = 0, 1
+        warmup = 0
+        rounds = 1
     turns, steps_per_turn = (1, warmup + rounds) if is_distant else (warmup + rounds, 1)
     pause_s = DISTANT_PAUSE_S if is_distant else PAUSE_S
     for turn in range(turns):
@@ -172,7 +176,8 @@ def emulated_steps(bench: Bench, hosts: int) -> tuple[float, dict[str, dict[str,
     """
     if (key := ("emulated steps", hosts)) not in bench.shared:
         # The backward pass lasts about as long as the transfer of dense gradients.
-        step_s, cases = QUICK_STEP_S if bench.is_quick else 4 / 3 * (hosts - 1) / hosts, {}
+        step_s = QUICK_STEP_S if bench.is_quick else 4 / 3 * (hosts - 1) / hosts
+        cases = {}
         setup = replace(SWITCH, hosts=hosts)
         with emulated(bench, setup) as network, training_jobs(bench, network) as started:
             for gradients in emulated_gradients():
@@ -204,7 +209,8 @@ def scaling_on_switch(bench: Bench) -> None:
 def real_resnet_scaling(bench: Bench) -> None:
     """Scaling efficiency of a real ResNet-18 on two hosts with a link of 1 Gbit/s."""
     jobs.require_hosts()
-    workload, case = models.DIGITS if bench.is_quick else models.RESNET18, "ResNet-18, 2 hosts"
+    workload = models.DIGITS if bench.is_quick else models.RESNET18
+    case = "ResNet-18, 2 hosts"
     with (
         Network(2) as network,
         network.limited(1000),
@@ -279,7 +285,8 @@ def horovod_script_fine_tuning(bench: Bench) -> None:
     horovod = peers.install_horovod(has_transformers=True)
     model = network_goals.download_model(network_goals.MODEL if bench.is_quick else HOROVOD_MODEL)
     with tempfile.TemporaryDirectory() as folder, emulated(bench, replace(SWITCH, hosts=4)) as net:
-        hora, data = peers.install_horovodrun(Path(folder, "hora")), Path(folder, "data.json")
+        hora = peers.install_horovodrun(Path(folder, "hora"))
+        data = Path(folder, "data.json")
         data.write_text(json.dumps(labeled_sentences()), encoding="utf-8")
         arguments = [model, str(data), str(1 if bench.is_quick else HOROVOD_STEPS)]
         runs = {

@@ -76,7 +76,8 @@ class _SleepingModel(nn.Module):
             nn.ParameterList(torch.ones(max(1, size // gradients.divisor)) for size in sizes)
             for sizes in gradients.layers
         )
-        self.has_embedding, self.step_s = gradients.has_embedding, step_s
+        self.has_embedding = gradients.has_embedding
+        self.step_s = step_s
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         end = time.monotonic() + (1 - BACKWARD_SHARE) * self.step_s
@@ -102,7 +103,8 @@ def init(library: str) -> None:
     torch.set_num_threads(1)
     if library == "DDP":
         dist.init_process_group("gloo")
-        worker.rank, worker.size = dist.get_rank(), dist.get_world_size()
+        worker.rank = dist.get_rank()
+        worker.size = dist.get_world_size()
         backend = dist.group.WORLD  # up to PyTorch 2.15, hora replaces the whole group
         if type(backend) is dist.ProcessGroup:
             backend = backend._get_backend(torch.device("cpu"))
@@ -166,9 +168,11 @@ def run_at(start: float) -> Sample:
     """Runs a step at ``start`` on the shared clock."""
     sent = sent_bytes()["eth0"]
     time.sleep(max(0, start - time.monotonic()))
-    start, cpu_s = time.monotonic(), time.process_time()
+    start = time.monotonic()
+    cpu_s = time.process_time()
     _steps[0]()
-    end, cpu_s = time.monotonic(), time.process_time() - cpu_s
+    end = time.monotonic()
+    cpu_s = time.process_time() - cpu_s
     return Sample(start, end, cpu_s, sent_bytes()["eth0"] - sent)
 
 

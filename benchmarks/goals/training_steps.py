@@ -120,7 +120,8 @@ def one_process_step(workload: Workload) -> Call:
 
 def torch_step(workload: Workload, wrapper: str, backend: str) -> Call:
     """Returns a step of "DDP" or "FSDP2"."""
-    model, group = new_model(workload), process_group(backend)
+    model = new_model(workload)
+    group = process_group(backend)
     if wrapper == "DDP":
         model = DistributedDataParallel(model, process_group=group)
     else:

@@ -29,11 +29,15 @@ def init(library: str) -> None:
     if library == "mpi":
         from mpi4py.MPI import COMM_WORLD
 
-        rank, size, barrier = COMM_WORLD.rank, COMM_WORLD.size, COMM_WORLD.Barrier
+        rank = COMM_WORLD.rank
+        size = COMM_WORLD.size
+        barrier = COMM_WORLD.Barrier
     else:
         hvd = importlib.import_module(f"{library}.torch")
         hvd.init()
-        rank, size, barrier = hvd.rank(), hvd.size(), hvd.barrier
+        rank = hvd.rank()
+        size = hvd.size()
+        barrier = hvd.barrier
 
 
 def prepare(make_call: Callable[..., Call], *args: Any) -> int:

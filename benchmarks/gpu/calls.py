@@ -62,7 +62,8 @@ def launch_seconds(operation: str, nbytes: int, samples: int) -> dict[str, float
 
     ``wait`` returns after the launch, because it blocks the current stream and not the host.
     """
-    tensor, times = torch.ones(nbytes // 4, device=select_device()), []
+    tensor = torch.ones(nbytes // 4, device=select_device())
+    times = []
     for _ in range(samples + samples // 10):
         synchronize()
         start = time.perf_counter()

@@ -45,7 +45,8 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    trainers, failures = ["transformers", "lightning"], ["rank", "host"]
+    trainers = ["transformers", "lightning"]
+    failures = ["rank", "host"]
     parser.add_argument("--trainers", nargs="+", choices=trainers, default=trainers)
     parser.add_argument("--failures", nargs="+", choices=failures, default=failures)
     parser.add_argument("--kills", type=int, default=3, help="kills per figure (%(default)s)")
@@ -66,7 +67,8 @@ class Killer:
     def on_step_end(self, step: int) -> bool:
         """Returns whether the training should stop."""
         self._steps += 1
-        is_last, folder = self.attempt == self._args.kills, self._args.folder
+        is_last = self.attempt == self._args.kills
+        folder = self._args.folder
         if os.environ["RANK"] != "1":
             return is_last
         if self.attempt and self._steps == 1:
@@ -151,8 +153,10 @@ class Job:
     """The commands and the files of one job."""
 
     def __init__(self, folder: Path, trainer: str, launcher: str, failure: str, kills: int) -> None:
-        self.folder, self.uses_hora = folder, launcher == "horarun"
-        self._name, self._kills = f"{trainer} under {launcher}", kills
+        self.folder = folder
+        self.uses_hora = launcher == "horarun"
+        self._name = f"{trainer} under {launcher}"
+        self._kills = kills
         name = "ready.{TORCHELASTIC_RESTART_COUNT}.{RANK}"
         marker = f"import os\nopen('{folder}/{name}'.format(**os.environ), 'w').close()\n"
         (folder / f"{_SPARE}.py").write_text(marker)

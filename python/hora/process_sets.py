@@ -293,7 +293,8 @@ def rank_in_set(process_set: ProcessSet) -> tuple[int, int]:
     """Returns (this rank's index in the set, the set's size). Non-members get ``UsageError``."""
     id_of(process_set)
     rank = _core.topology().rank
-    index, size = process_set.rank(), process_set.size()
+    index = process_set.rank()
+    size = process_set.size()
     if index is None or size is None:
         raise UsageError(f"rank {rank} is not in {process_set!r}; only members take part")
     return index, size
@@ -352,7 +353,8 @@ def _agree_on_change(
 
     Otherwise raises the same error on every rank. Only an error needs a second collective.
     """
-    plans, error = [], None
+    plans = []
+    error = None
     try:
         plans = _plan(new_sets)
     except (UsageError, ResourceError) as caught:

@@ -220,7 +220,8 @@ def _warn_about_unused_resources(bootstrap: Bootstrap) -> None:
     # horarun has its own warning, and the drivers of Ray and Spark choose their tasks.
     if bootstrap.rank > 0 or bootstrap.launcher in ("horarun", "caller") or is_quiet:
         return
-    size, hosts = bootstrap.size, bootstrap.cross_size
+    size = bootstrap.size
+    hosts = bootstrap.cross_size
     found = unused_process_warnings(os.environ, size)
     for message in found or unused_allocation_warnings(os.environ, size, hosts):
         print(f"hora: {message}\n", end="", file=sys.stderr, flush=True)

@@ -15,7 +15,8 @@ from itertools import pairwise
 import hora.torch as hvd
 import torch
 
-slot, folder = os.environ["RANK"], sys.argv[1]
+slot = os.environ["RANK"]
+folder = sys.argv[1]
 torch.manual_seed(1)
 samples = torch.randn(64, 8)
 model = torch.nn.Sequential(

@@ -52,7 +52,8 @@ class Disturbance:
             hosts = [self.host] if self.kind == "pause" else pids
             return _stopped([pid for host in hosts for pid in pids[host]])
         peers = ", ".join(map(network.address, self.peers))
-        incoming, outgoing = "iifname eth0", "oifname eth0"
+        incoming = "iifname eth0"
+        outgoing = "oifname eth0"
         commands = {
             "link down": ("ip", "link set eth0 down", "link set eth0 up"),
             "delay": (  # packets queue for up to two seconds

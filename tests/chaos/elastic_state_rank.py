@@ -18,7 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-FOLDER, SLOT = Path(sys.argv[1]), int(os.environ["RANK"])
+FOLDER = Path(sys.argv[1])
+SLOT = int(os.environ["RANK"])
 MIB = 1 << 20
 
 

@@ -32,7 +32,9 @@ from benchmarks.cluster.ranks import JobError, fork_ranks
 
 PHASES = (on_rank.start, on_rank.train, on_rank.train, on_rank.finish)
 TOOLS = ("nft",)
-PASSED, FAILED, GLOO_FAILED = "passed", "FAILED", "not compared"
+PASSED = "passed"
+FAILED = "FAILED"
+GLOO_FAILED = "not compared"
 
 
 @dataclass(frozen=True)

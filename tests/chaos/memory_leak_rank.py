@@ -17,7 +17,8 @@ import bare as hvd
 import checksum_job
 from hora.elastic import run
 
-WARMUP_GROUPS, MEASURED_GROUPS = 200, 1000
+WARMUP_GROUPS = 200
+MEASURED_GROUPS = 1000
 
 
 def resident_kib(pid: int) -> int:

@@ -16,7 +16,9 @@ class Stream(IterableDataset):
     """A shard of a dataset. Its position is an index of the whole dataset."""
 
     def __init__(self, dataset: Any, size: int, rank: int) -> None:
-        self._dataset, self._size, self._next = dataset, size, rank
+        self._dataset = dataset
+        self._size = size
+        self._next = rank
 
     def __iter__(self) -> Iterator[Any]:
         while self._next < len(self._dataset):
@@ -47,7 +49,8 @@ def make_data(kind: str, dataset: Any, batch_size: int) -> tuple[Any, dict[str, 
     elif kind == "stateful_stream":
         dataset = Stream(dataset, size, rank)
     elif kind == "stateful_shuffle":
-        dataset, options["shuffle"] = Subset(dataset, range(rank, len(dataset), size)), True
+        dataset = Subset(dataset, range(rank, len(dataset), size))
+        options["shuffle"] = True
     else:
         options["sampler"] = StatefulDistributedSampler(dataset, size, rank)
     if not kind.startswith("stateful"):

@@ -29,7 +29,8 @@ from recipes import EPOCHS, STEPS_PER_EPOCH, Kill, Recipe
 from torch import nn
 
 BATCH_SIZE = 4
-OVERFLOW_STEP, THAW_STEP = 2, 3
+OVERFLOW_STEP = 2
+THAW_STEP = 3
 
 
 class Killer:
@@ -56,7 +57,8 @@ class Killer:
             self._kill(self._due)
         if self._phase:
             self.calls[self._phase] = self._count
-        self._phase, self._count = phase, 0
+        self._phase = phase
+        self._count = 0
         for index, kill in enumerate(self._kills):
             is_here = (kill.slot, kill.phase) == (int(os.environ["RANK"]), phase)
             if is_here and self._due is None and not self._marker(index).exists():
@@ -264,7 +266,8 @@ def train(
     """Trains until the end of a stage, and returns the validation losses."""
     dataset, loader = data
     done = stage if recipe.stages == "folds" else 0  # the epochs of the earlier states
-    steps, end = done * STEPS_PER_EPOCH, stage + 1 if recipe.stages else EPOCHS
+    steps = done * STEPS_PER_EPOCH
+    end = stage + 1 if recipe.stages else EPOCHS
     if state.step == 0:
         for seed in (torch.manual_seed, random.seed, numpy.random.seed):
             seed(10 + hvd.rank() + 100 * stage)
@@ -322,7 +325,8 @@ def final_state(state: Any, path: str) -> dict[str, str]:
 
 
 def main() -> None:
-    folder, recipe = Path(sys.argv[1]), Recipe(*json.loads(sys.argv[2]))
+    folder = Path(sys.argv[1])
+    recipe = Recipe(*json.loads(sys.argv[2]))
     kills = [Kill(*fields) for fields in json.loads(sys.argv[3])]
     killer = Killer(folder, kills)
     with (folder / "processes").open("a") as processes:

@@ -6,7 +6,8 @@ import random
 from collections.abc import Mapping
 from typing import NamedTuple
 
-EPOCHS, STEPS_PER_EPOCH = 2, 4
+EPOCHS = 2
+STEPS_PER_EPOCH = 4
 DDP_VARIANTS = (
     "ddp", "ddp_static_graph", "ddp_find_unused", "ddp_bucket_view", "ddp_fp16_hook", "ddp_codec",
     "ddp_replace_gloo",

@@ -39,7 +39,8 @@ class RepeatedFaults:
     """Owns the job. Raises AssertionError if the job violates an invariant."""
 
     def __init__(self, horarun: Sequence[str], size: int, seed: int, folder: Path) -> None:
-        self._size, self._folder = size, folder
+        self._size = size
+        self._folder = folder
         self._rng = random.Random(seed)
         self._survivor_slot = self._rng.randrange(size)
         self._group: dict[int, Event] = {}  # by slot: events of the last complete group

@@ -22,9 +22,13 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-folder, variant, slot = Path(sys.argv[1]), sys.argv[2], int(os.environ["RANK"])
-KILLED, HAS_SHRUNK = folder / "killed", folder / "has_shrunk"
-FULL_SIZE, KILL_STEP = 3, 2
+folder = Path(sys.argv[1])
+variant = sys.argv[2]
+slot = int(os.environ["RANK"])
+KILLED = folder / "killed"
+HAS_SHRUNK = folder / "has_shrunk"
+FULL_SIZE = 3
+KILL_STEP = 2
 
 
 class RankZeroState(hvd.elastic.State):
@@ -111,7 +115,9 @@ def train(state: hvd.elastic.State, model: nn.Module | None) -> None:
     if not dist.is_initialized():
         dist.init_process_group("hora")
     model = model or wrap(dist.new_group())
-    rank, size, first_step = dist.get_rank(), dist.get_world_size(), state.step
+    rank = dist.get_rank()
+    size = dist.get_world_size()
+    first_step = state.step
     assert (rank, size) == (hvd.rank(), hvd.size())
     assert rank == slot or size < FULL_SIZE or variant == "own_state"
     sizes.append(size)

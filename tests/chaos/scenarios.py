@@ -229,10 +229,8 @@ ALLOCATIONS = 3200  # about the number that the core makes in a run of ``checksu
 
 def build_allocation_library(folder: Path) -> Path:
     """Builds the preload library that makes an allocation fail."""
-    source, library = (
-        Path(__file__).with_name("failing_allocation.cc"),
-        folder / "failing_allocation.so",
-    )
+    source = Path(__file__).with_name("failing_allocation.cc")
+    library = folder / "failing_allocation.so"
     subprocess.run(["c++", "-std=c++20", "-shared", "-fPIC", source, "-o", library], check=True)
     return library
 

@@ -47,7 +47,8 @@ def take_violations() -> list[str]:
 
 def count_work() -> Counter[str]:
     """Returns the ``nccl_calls``, ``host_waits`` and ``bytes_to_host`` of this process so far."""
-    waits, nbytes = ctypes.c_uint64(), ctypes.c_uint64()
+    waits = ctypes.c_uint64()
+    nbytes = ctypes.c_uint64()
     _library().simulator_count_work(ctypes.byref(waits), ctypes.byref(nbytes))
     logs = Path(os.environ["CUDA_SIMULATOR_DIRECTORY"]).glob(f"launches.{os.getpid()}.*")
     calls = sum(log.read_text().count("\n") for log in logs)

@@ -52,7 +52,8 @@ def _elemt(input, weight, bias, mean, invstd, eps):
 def _backward_reduce(grad_out, input, mean, invstd, weight, *wanted):
     assert grad_out.dtype == input.dtype
     assert wanted == (True, False, False), "the gradients of the parameters are not simulated"
-    gradient, dims = _wide(grad_out), _other_dims(input)
+    gradient = _wide(grad_out)
+    dims = _other_dims(input)
     centered = _wide(input) - _per_channel(gradient, mean)
     return gradient.sum(dims), (gradient * centered).sum(dims), None, None
 
@@ -60,7 +61,8 @@ def _backward_reduce(grad_out, input, mean, invstd, weight, *wanted):
 def _backward_elemt(grad_out, input, mean, invstd, weight, sum_dy, sum_dy_xmu, count):
     assert grad_out.dtype == input.dtype
     assert count.dtype == torch.int32 and count.is_contiguous()
-    wide, total = _wide(input), count.sum()
+    wide = _wide(input)
+    total = count.sum()
     of = functools.partial(_per_channel, wide)
     projection = (wide - of(mean)) * of(invstd).square() * of(sum_dy_xmu) / total
     result = (_wide(grad_out) - of(sum_dy) / total - projection) * of(invstd) * of(weight, 1)

@@ -26,7 +26,9 @@ arrivals = mmap.mmap(-1, 1)
 rank = int(os.fork() == 0)
 os.close((reader, writer)[rank])
 api.cudaSetDevice(rank)
-buffer, count, calls = create(api.cudaMalloc, c_size_t(64)), c_size_t(4), 0
+buffer = create(api.cudaMalloc, c_size_t(64))
+count = c_size_t(4)
+calls = 0
 
 
 def new_communicator():

@@ -19,7 +19,8 @@ torch.manual_seed(0)
 model = torch.nn.Linear(4, 4).to(device)
 optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
 state = hvd.elastic.TorchState(model, optimizer, step=0)
-inputs, marker = torch.zeros(2, 4, device=device), os.environ["MARKER"]
+inputs = torch.zeros(2, 4, device=device)
+marker = os.environ["MARKER"]
 
 
 def die_once_during_an_allreduce():

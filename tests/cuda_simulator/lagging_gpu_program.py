@@ -17,8 +17,10 @@ torch.manual_seed(0)
 model = torch.nn.Linear(4, 4).to(device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 optimizer = hvd.DistributedOptimizer(optimizer, check_replicas=False)  # step 2 would wait
-inputs, stream = torch.zeros(2, 4, device=device), torch.cuda.current_stream()
-path, is_last = os.environ["FILE"], hvd.rank() == hvd.size() - 1
+inputs = torch.zeros(2, 4, device=device)
+stream = torch.cuda.current_stream()
+path = os.environ["FILE"]
+is_last = hvd.rank() == hvd.size() - 1
 
 
 def train_step(step, lags):

@@ -59,7 +59,8 @@ def test_host_runs_ahead_of_a_busy_stream():
         return torch.add(weight.detach(), 1, out=weight.new_empty(0))
 
     with cuda_simulator.held(torch.cuda.current_stream()):
-        result, done = train("cuda"), record_event()
+        result = train("cuda")
+        done = record_event()
         assert not any(map(torch.cuda.Event.query, 100 * [done]))
     torch.testing.assert_close(result.cpu(), train("cpu"))
 
@@ -101,7 +102,8 @@ def test_conflicting_operators_on_two_streams(side, first, second, ordering):
 
 
 def test_event_orders_only_the_work_before_it(side):
-    tensor, event = ones(), record_event()
+    tensor = ones()
+    event = record_event()
     tensor.add_(1)
     side.wait_event(event)
     with torch.cuda.stream(side):
@@ -110,7 +112,8 @@ def test_event_orders_only_the_work_before_it(side):
 
 
 def test_reads_and_disjoint_writes_do_not_conflict(side):
-    shared, matrix = ones(), ones().view(-1, 4)
+    shared = ones()
+    matrix = ones().view(-1, 4)
     matrix[:, :2].add_(shared[0])
     with torch.cuda.stream(side):
         matrix[:, 2:].add_(shared[0])
@@ -135,7 +138,8 @@ def test_block_that_the_caching_allocator_reuses(side, is_correct):
 @both_versions
 @pytest.mark.parametrize("direction", ["to the host", "to the device"])
 def test_host_access_to_pinned_memory_during_a_copy(side, direction, is_correct):
-    tensor, pinned = ones(), torch.zeros(ELEMENTS, pin_memory=True)
+    tensor = ones()
+    pinned = torch.zeros(ELEMENTS, pin_memory=True)
     with torch.cuda.stream(side):
         if direction == "to the host":
             pinned.copy_(tensor, non_blocking=True)
@@ -166,7 +170,8 @@ def test_kernel_of_hora(side, is_correct):
 
 
 def test_copy_beyond_the_end_of_an_allocation():
-    address, size = ctypes.c_void_p(), ctypes.c_size_t
+    address = ctypes.c_void_p()
+    size = ctypes.c_size_t
     assert cuda.cudaMalloc(ctypes.byref(address), size(100)) == 0
     assert cuda.cudaMemsetAsync(address, 0, size(101), None) != 0
     cuda.cudaGetLastError()

@@ -24,7 +24,8 @@ def resnet50() -> Shapes:
     def convolution(inputs: int, outputs: int, size: int) -> Shapes:
         return [(outputs, inputs, size, size), (outputs,), (outputs,)]
 
-    shapes, inputs = convolution(3, 64, 7), 64
+    shapes = convolution(3, 64, 7)
+    inputs = 64
     for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
         for block in range(blocks):
             shapes += convolution(inputs, width, 1) + convolution(width, width, 3)

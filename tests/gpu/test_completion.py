@@ -87,7 +87,8 @@ def test_launches_do_not_wait_for_earlier_operations(hvd, simulator, restart, mo
     device = hvd.set_device()
     hvd.allreduce(torch.ones(1, device=device))
     buckets = [[torch.ones(8 << 2 * n, device=device) for _ in range(2)] for n in range(5)]
-    handles, before = [], simulator.count_work()["nccl_calls"]
+    handles = []
+    before = simulator.count_work()["nccl_calls"]
     with simulator.held(torch.cuda.current_stream()):
         for bucket in buckets:  # each one also makes the fusion buffer grow
             handles.append(hvd.grouped_allreduce_async_(bucket, op=hvd.Sum))

@@ -24,7 +24,8 @@ def nccl(group, tmp_path_factory, request):
         pytest.skip("NCCL needs one GPU per rank")
     folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
     options = {"rank": group.rank(), "world_size": group.size()}
-    backend, level = request.param.split()[0], dist.get_debug_level()
+    backend = request.param.split()[0]
+    level = dist.get_debug_level()
     if request.param != backend:
         dist.set_debug_level(dist.DebugLevel.DETAIL)
     dist.init_process_group(backend, init_method=f"file://{folder}/file", **options)
@@ -123,7 +124,8 @@ def test_torch_allreduce_between_submission_and_wait(hvd, nccl, async_op):
 def test_asynchronous_torch_call_does_not_block_the_host(nccl, simulator, start):
     for work in start(full(1)):  # connects the ranks
         work.wait()
-    operand, blocked = full(1), torch.cuda.Stream()
+    operand = full(1)
+    blocked = torch.cuda.Stream()
     torch.cuda.synchronize()
     with simulator.held(blocked):
         with torch.cuda.stream(blocked):
@@ -176,7 +178,9 @@ def test_unknown_backend_gets_a_warning():
         def allreduce(self, tensors, opts):
             tensors[0].mul_(2)
 
-    backend, group, values = Other(0, 1), dist.ProcessGroup(dist.HashStore(), 0, 1), full(1)
+    backend = Other(0, 1)
+    group = dist.ProcessGroup(dist.HashStore(), 0, 1)
+    values = full(1)
     group._register_backend(values.device, dist.ProcessGroup.BackendType.CUSTOM, backend)
     with pytest.warns(UserWarning, match='does not order .* backend "other"'):
         group.allreduce([values])

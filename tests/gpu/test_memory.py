@@ -72,7 +72,8 @@ def test_dropped_handles_complete(hvd):
 
 @pytest.mark.depends_on_size
 def test_outputs_allocated_after_negotiation_are_correct(hvd):
-    own_rank, n = hvd.rank(), hvd.size()
+    own_rank = hvd.rank()
+    n = hvd.size()
     for step in range(ITERATIONS):
         torch.cuda._sleep(DELAY_CYCLES)
         rows = torch.full((ELEMENTS // 64 + own_rank, 8), own_rank + 1.0 + step, device="cuda")
@@ -107,7 +108,8 @@ def test_memory_does_not_grow(hvd):
 
 def test_gathered_output_is_not_reused_while_its_stream_reads_it(hvd):
     """The output is allocated on the engine's stream, which does not wait for its readers."""
-    operand, sums = torch.ones(ELEMENTS // 16, device="cuda"), []
+    operand = torch.ones(ELEMENTS // 16, device="cuda")
+    sums = []
     torch.cuda.synchronize()
     for _ in range(4):
         with torch.cuda.stream(torch.cuda.Stream()):

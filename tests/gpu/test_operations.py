@@ -128,7 +128,8 @@ def test_operands_are_released_after_a_wait_on_another_stream(hvd):
 
 def test_operands_outlive_a_dropped_handle(hvd, simulator):
     operand = ones()
-    dropped, values = weakref.ref(operand), operand.detach()
+    dropped = weakref.ref(operand)
+    values = operand.detach()
     with simulator.held(torch.cuda.current_stream()):
         assert not hvd.allreduce_async_(operand, op=hvd.Sum).poll()
         del operand

@@ -64,7 +64,9 @@ def read(*tensors) -> list[float]:
 
 
 def exchange_in_a_ring(group, tag=0) -> bool:
-    rank, size, received = group.rank(), group.size(), cuda(-1)
+    rank = group.rank()
+    size = group.size()
+    received = cuda(-1)
     operations = [
         dist.P2POp(dist.isend, cuda(rank), group=group, tag=tag, group_peer=(rank + 1) % size),
         dist.P2POp(dist.irecv, received, group=group, tag=tag, group_peer=(rank - 1) % size),
@@ -81,12 +83,14 @@ def exchange_in_a_ring(group, tag=0) -> bool:
 def test_waiting_for_the_last_collective_fills_all_outputs(world, is_async):
     """DeepSpeed's ZeRO-3 relies on this, because NCCL runs a group's collectives on one stream."""
     rank, size = world.rank(), world.size()
-    ranks, options = list(range(size)), {"async_op": is_async}
+    ranks = list(range(size))
+    options = {"async_op": is_async}
     listed, gathered, swapped = ([cuda(0) for _ in ranks] for _ in range(3))
     whole, rows, scattered, part, sent, total = (
         cuda(*values) for values in (ranks, ranks, [-1], [0], [rank], [1])
     )
-    own, own_rows = cuda(rank), cuda(*[10 * rank + r for r in ranks])
+    own = cuda(rank)
+    own_rows = cuda(*[10 * rank + r for r in ranks])
     works = [
         dist.all_gather(listed, own, **options),
         dist.all_gather_into_tensor(whole, own + 1, **options),
@@ -108,7 +112,8 @@ def test_waiting_for_the_last_collective_fills_all_outputs(world, is_async):
 
 def test_collective_sees_the_results_of_earlier_ones(on_engine):
     """The strided calls run on copies, which PyTorch's NCCL backend does not support."""
-    size, values = on_engine.size(), cuda(1, 1, 1, 1)
+    size = on_engine.size()
+    values = cuda(1, 1, 1, 1)
     for stride in (1, 1, 2, 2, 1):
         with torch.cuda.stream(side := torch.cuda.Stream()):
             side.wait_stream(torch.cuda.default_stream())
@@ -118,7 +123,8 @@ def test_collective_sees_the_results_of_earlier_ones(on_engine):
 
 
 def test_wait_orders_another_stream_after_the_outputs(world):
-    size, side = world.size(), torch.cuda.Stream()
+    size = world.size()
+    side = torch.cuda.Stream()
     outputs = [cuda(0) for _ in range(size)]
     work = dist.all_gather(outputs, cuda(world.rank()), async_op=True)
     with torch.cuda.stream(side):
@@ -147,7 +153,9 @@ def test_batch_of_messages(world, tag):
 
 
 def test_batch_may_mix_tagged_and_untagged_messages(world):
-    rank, size, received = world.rank(), world.size(), [cuda(-1), cuda(-1)]
+    rank = world.rank()
+    size = world.size()
+    received = [cuda(-1), cuda(-1)]
     sends = [dist.P2POp(dist.isend, cuda(rank + tag), (rank + 1) % size, tag=tag) for tag in (0, 1)]
     receives = [dist.P2POp(dist.irecv, received[tag], (rank - 1) % size, tag=tag) for tag in (0, 1)]
     for work in dist.batch_isend_irecv(sends + receives):
@@ -156,7 +164,9 @@ def test_batch_may_mix_tagged_and_untagged_messages(world):
 
 
 def test_batch_of_cpu_tensors(world):
-    rank, size, received = world.rank(), world.size(), torch.zeros(1)
+    rank = world.rank()
+    size = world.size()
+    received = torch.zeros(1)
     send = dist.P2POp(dist.isend, received + rank, (rank + 1) % size)
     for work in dist.batch_isend_irecv([send, dist.P2POp(dist.irecv, received, (rank - 1) % size)]):
         work.wait()
@@ -171,7 +181,8 @@ def test_batch_can_be_the_first_call(world):
 
 @pytest.mark.parametrize("is_traced", [False, True])
 def test_messages_pass_along_a_pipeline(world, is_traced):
-    rank, values = world.rank(), cuda(1)
+    rank = world.rank()
+    values = cuda(1)
     with Recorder() if is_traced and rank % 2 else nullcontext():
         if rank > 0:
             dist.recv(values, rank - 1)
@@ -197,7 +208,8 @@ def test_first_message_is_ordered_after_its_stream_and_waits_for_no_third_rank(w
 
 def test_calls_that_nccl_lacks(world):
     rank, size = world.rank(), world.size()
-    bits, received = torch.tensor([1 << rank], device="cuda"), cuda(-1)
+    bits = torch.tensor([1 << rank], device="cuda")
+    received = cuda(-1)
     dist.all_reduce(bits, dist.ReduceOp.BOR)
     assert bits.item() == 2**size - 1
     sending = dist.isend(cuda(rank), (rank + 1) % size, tag=3)
@@ -279,11 +291,9 @@ def test_fsdp2(world, variant):
 
 def test_only_cuda_collectives_select_nccl(on_nccl, hvd):
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
-    group, on_cpu, on_gpu = (
-        dist.new_group(None, TIMEOUT, pg_options=options),
-        torch.ones(1),
-        cuda(1),
-    )
+    group = dist.new_group(None, TIMEOUT, pg_options=options)
+    on_cpu = torch.ones(1)
+    on_gpu = cuda(1)
     dist.all_reduce(on_cpu, group=group)
     dist.barrier(group)
     with FakeTensorMode():  # tracing must not communicate
@@ -331,7 +341,8 @@ def test_device_id_connects_nccl(on_nccl, hvd):
 def test_mixed_group_keeps_the_programs_nccl_backend(on_nccl, hvd, monkeypatch):
     replace_gloo.install()
     monkeypatch.setenv("HORA_REPLACE_GLOO", "1")
-    device, size = hvd.device(), hvd.size()
+    device = hvd.device()
+    size = hvd.size()
     mixed = dist.new_group(timeout=TIMEOUT, backend="cpu:gloo,cuda:nccl", device_id=device)
     backend = mixed._get_backend(device)
     assert type(backend) is type(nccl_backend_of(on_nccl)) and mixed.name() == "nccl"
@@ -344,7 +355,8 @@ def test_mixed_group_keeps_the_programs_nccl_backend(on_nccl, hvd, monkeypatch):
     monkeypatch.setattr(on_nccl, "bound_device_id", device)
     part = dist.split_group(mixed, [list(range(1, size))])
     for group in (mixed, part) if hvd.rank() > 0 else (mixed,):
-        on_cpu, on_gpu = torch.ones(1), cuda(1)
+        on_cpu = torch.ones(1)
+        on_gpu = cuda(1)
         dist.all_reduce(on_cpu, group=group)
         dist.all_reduce(on_gpu, group=group)
         dist.barrier(group)
@@ -382,12 +394,12 @@ def test_destroy_waits_for_the_gpu_or_raises(
     hvd, on_nccl, simulator, monkeypatch, finishes_in_time
 ):
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)  # selects the engine's NCCL
-    group, values, stream = dist.new_group(timeout=TIMEOUT), cuda(1), torch.cuda.Stream()
-    wait_for_gpu, leave_group, abort_group = (
-        _core.wait_for_gpu,
-        _core.leave_group,
-        _core.abort_group,
-    )
+    group = dist.new_group(timeout=TIMEOUT)
+    values = cuda(1)
+    stream = torch.cuda.Stream()
+    wait_for_gpu = _core.wait_for_gpu
+    leave_group = _core.leave_group
+    abort_group = _core.abort_group
     dist.all_reduce(cuda(1), group=group)
     batches = _core.metrics()["batches"]
     simulator.hold(stream)

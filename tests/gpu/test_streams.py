@@ -32,7 +32,8 @@ def total(hvd) -> float:
 
 
 def test_operation_waits_for_input_on_side_stream(hvd):
-    tensor, side = gpu_zeros(), torch.cuda.Stream()
+    tensor = gpu_zeros()
+    side = torch.cuda.Stream()
     with torch.cuda.stream(side):
         delay_stream()
         tensor.fill_(hvd.rank() + 1)
@@ -44,7 +45,8 @@ def test_operation_waits_for_input_on_side_stream(hvd):
 
 
 def test_wait_orders_the_calling_stream(hvd):
-    tensor, side = gpu_zeros(), torch.cuda.Stream()
+    tensor = gpu_zeros()
+    side = torch.cuda.Stream()
     delay_stream()
     tensor.fill_(hvd.rank() + 1)
     handle = hvd.allreduce_async(tensor, op=hvd.Sum)
@@ -70,7 +72,8 @@ def test_operations_from_several_streams(hvd):
 
 
 def test_every_collective_waits_for_earlier_kernels(hvd):
-    rank, n = hvd.rank(), hvd.size()
+    rank = hvd.rank()
+    n = hvd.size()
     rows = torch.zeros(2 * n, 1000, device="cuda")
     torch.cuda.synchronize()
     delay_stream()

@@ -63,7 +63,9 @@ def test_results_equal_those_of_one_process(hvd, dtype, layout, first_rows, para
 
 def test_only_fused_operators_read_the_activations(hvd):
     inputs = torch.randn(4, 3, 8, 8, device="cuda").half().requires_grad_()
-    gradient, norm, names = torch.ones_like(inputs), hvd.SyncBatchNorm(3, device="cuda"), []
+    gradient = torch.ones_like(inputs)
+    norm = hvd.SyncBatchNorm(3, device="cuda")
+    names = []
 
     class Recorder(TorchDispatchMode):
         def __torch_dispatch__(self, operator, types, args=(), kwargs=None):

@@ -171,7 +171,8 @@ def test_scaler_leaves_the_overflow_to_a_fused_step(hvd, unscales):
     """The step runs even after an overflow, so the host has not read the scaler's flag."""
 
     def train_with(*, fused: bool) -> tuple[nn.Module, int]:
-        model, steps = network().cuda(), []
+        model = network().cuda()
+        steps = []
         inner = torch.optim.SGD(model.parameters(), lr=0.05, fused=fused)
         inner.register_step_post_hook(lambda *_: steps.append(1))
         optimizer = hvd.DistributedOptimizer(inner)
@@ -256,7 +257,8 @@ def test_variant_on_a_side_stream_equals_the_same_job_on_the_cpu(hvd, variant):
 def test_channels_last_gradients_are_copied_only_if_the_layouts_differ(
     hvd, monkeypatch, ranks, is_grouped
 ):
-    copies, original = [], submission._start_in_place_slow
+    copies = []
+    original = submission._start_in_place_slow
     monkeypatch.setattr(
         submission, "_start_in_place_slow", lambda *given: copies.append(1) or original(*given)
     )

@@ -40,8 +40,11 @@ def gloo(group, tmp_path_factory, request):
 
 def run_collectives(group, device: str, is_async: bool) -> dict[str, list[torch.Tensor]]:
     """Starts every collective, then waits for all of them. Returns the outputs."""
-    rank, size, options = group.rank(), group.size(), {"group": group, "async_op": is_async}
-    outputs, works = {}, []
+    rank = group.rank()
+    size = group.size()
+    options = {"group": group, "async_op": is_async}
+    outputs = {}
+    works = []
 
     def new(*shape):
         return (torch.arange(torch.Size(shape).numel()).view(shape).to(device) + rank) * (rank + 1)
@@ -68,7 +71,9 @@ def run_collectives(group, device: str, is_async: bool) -> dict[str, list[torch.
     start(dist.all_to_all_single, new(2 * size), new(2 * size))
     uneven = [rank + 1] * size, list(range(1, size + 1))
     start(dist.all_to_all_single, *(new(sum(each)) for each in uneven), *uneven, label=" uneven")
-    gathered, reduced, wholes = per_rank(only_on=1), [new(2), new(3)], [new(size), new(size)]
+    gathered = per_rank(only_on=1)
+    reduced = [new(2), new(3)]
+    wholes = [new(size), new(size)]
     works.append(dist.gather(new(3), gathered, 1, **options))
     works.append(group.allreduce_coalesced(reduced))
     works.append(group.allgather_into_tensor_coalesced(wholes, [new(1), new(1) + 1]))
@@ -114,7 +119,8 @@ def test_collective_sees_the_result_of_a_pending_one(gloo):
 
 def test_messages_and_subgroups(gloo):
     rank, size = gloo.rank(), gloo.size()
-    subgroup, received = dist.new_group(), torch.zeros(1, device="cuda")
+    subgroup = dist.new_group()
+    received = torch.zeros(1, device="cuda")
     sending = dist.isend(received + rank, (rank + 1) % size)
     dist.recv(received, (rank - 1) % size)
     sending.wait()

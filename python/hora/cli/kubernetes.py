@@ -34,9 +34,11 @@ _TOLERATIONS = [
     for taint in ("unreachable", "not-ready")
 ]  # fmt: skip
 _USER = 1000
-_SSH_KEYS, _SSH_PORT = "/etc/mpi-ssh", "2222"  # of an mpijob that does not run as root
+_SSH_KEYS = "/etc/mpi-ssh"  # of an mpijob that does not run as root
+_SSH_PORT = "2222"  # of an mpijob that does not run as root
 # Provided by the MPI operator: a list of all pods, and a script that prints the running ones.
-_ALL_HOSTS, _HOSTS = "/etc/mpi/hostfile", "/etc/mpi/discover_hosts.sh"
+_ALL_HOSTS = "/etc/mpi/hostfile"
+_HOSTS = "/etc/mpi/discover_hosts.sh"
 _NAME = re.compile(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?")
 _EQUAL_TO_RANK = ("GROUP_RANK", "ROLE_RANK")  # torchrun's variables, if each pod has one rank
 _JOB_LABEL = "job-name"
@@ -146,7 +148,8 @@ def _parser() -> ArgumentParser:
         prog="hora kubernetes", description=_DESCRIPTION,
         formatter_class=argparse.RawTextHelpFormatter,
     )  # fmt: skip
-    add, default = parser.add_argument, " (default: %(default)s)"
+    add = parser.add_argument
+    default = " (default: %(default)s)"
     add("-np", "--num-proc", type=int, required=True, metavar="N", help="number of ranks")
     add("--image", required=True, help="container image")
     add("--name", default="hora", help="job name" + default)
@@ -246,7 +249,8 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     pod_index = {"fieldRef": {"fieldPath": index_path}}
     master = {"MASTER_ADDR": f"{args.name}-0.{args.name}", "MASTER_PORT": str(_PORT)}
     if args.per_pod == 1:
-        ranks, variables = ["RANK", *_EQUAL_TO_RANK], {"WORLD_SIZE": str(args.pods)} | master
+        ranks = ["RANK", *_EQUAL_TO_RANK]
+        variables = {"WORLD_SIZE": str(args.pods)} | master
     else:  # torchrun reads the PET_* variables.
         command = ["torchrun", "--no-python", *command]
         ranks = ["PET_NODE_RANK"]

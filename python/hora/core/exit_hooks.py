@@ -56,7 +56,8 @@ def install_exit_hooks() -> None:
     if _is_installed:
         return
     _is_installed = True
-    original_exit, original_quit = sys.exit, Quitter.__call__
+    original_exit = sys.exit
+    original_quit = Quitter.__call__
 
     @wraps(original_exit)
     def recording_exit(status: Any = None, /) -> None:

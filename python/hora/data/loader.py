@@ -113,7 +113,9 @@ class DistributedDataLoader(DataLoader[T_co]):
         super().__init__(dataset, **options)
 
     def __iter__(self) -> Any:
-        epoch, states, undo = self._next_epoch, self._states, self._order.bookmark()
+        epoch = self._next_epoch
+        states = self._states
+        undo = self._order.bookmark()
         self._order.set_epoch(epoch)
         rewind = self._order.bookmark()
         has_advanced = False
@@ -170,7 +172,8 @@ class DistributedDataLoader(DataLoader[T_co]):
         The remaining samples are distributed over the current ranks, even if their number changed.
         """
         if not self._balanced and runtime.is_initialized():
-            self._order.num_replicas, self._order.rank = runtime.size(), runtime.rank()
+            self._order.num_replicas = runtime.size()
+            self._order.rank = runtime.rank()
         self._states += 1
         self._order.load_state_dict(state)
         self._next_epoch = self._order.epoch

@@ -133,7 +133,9 @@ class DistributedSampler(Sampler[int]):
         order = self._shuffled() if self.shuffle else range(len(self.dataset))
         # Wrap around to pad the epoch; len() is the number of samples for this rank.
         first = self._first + self.rank
-        self._is_in_pass, self._is_open, self._is_resuming = True, True, False
+        self._is_in_pass = True
+        self._is_open = True
+        self._is_resuming = False
         try:
             for step in range(len(self)):
                 yield order[(first + step * self.num_replicas) % len(order)]
@@ -154,8 +156,10 @@ class DistributedSampler(Sampler[int]):
 
     def _select_epoch(self, epoch: int) -> None:
         if epoch != self.epoch:
-            self.epoch, self._first = epoch, 0
-            self._is_in_pass, self._on_next_pass = False, None
+            self.epoch = epoch
+            self._first = 0
+            self._is_in_pass = False
+            self._on_next_pass = None
 
     def _follow_group(self) -> None:
         if self._place and runtime.is_initialized():

@@ -52,7 +52,8 @@ def _find_cause(waiter: RankReport, operation: Operation, late: RankReport, is_c
         return f"{misnumbered} {NEW_GROUP_REMEDY}"
     if remedy := _REMEDIES.get(known_call(late.stack)):
         return remedy
-    frames, waiting = program_frames(late.stack), program_frames(waiter.stack)
+    frames = program_frames(late.stack)
+    waiting = program_frames(waiter.stack)
     if place := exception_handler(frames, waiting):
         return (
             f"Rank {late.rank} is handling an exception at {place}, and may have skipped the call."
@@ -81,7 +82,8 @@ def uneven_batches(is_torch: bool) -> str:
 
 def _misnumbered_group(waiter: RankReport, operation: Operation, late: RankReport) -> str:
     """PyTorch names a group by counting the calls of new_group, including those of non-members."""
-    own, others = _torch_groups(waiter), _torch_groups(late)
+    own = _torch_groups(waiter)
+    others = _torch_groups(late)
     if operation.group not in own or operation.group in others:
         return ""
     group = own[operation.group]

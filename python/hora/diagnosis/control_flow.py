@@ -91,11 +91,13 @@ def _fork(other: Sequence[Frame], waiting: Sequence[Frame]) -> _Fork | None:
     index = first_difference(other, waiting)
     if index >= min(len(other), len(waiting)):
         return None
-    others, waitings = _levels(other[index]), _levels(waiting[index])
+    others = _levels(other[index])
+    waitings = _levels(waiting[index])
     depth = first_difference(others, waitings)
     if depth >= min(len(others), len(waitings)):
         return None
-    theirs, own = others[depth], waitings[depth]
+    theirs = others[depth]
+    own = waitings[depth]
     if theirs[:2] != own[:2] or own.block in ("handlers", "cases"):  # these are alternatives
         return None
     # The loops of a process that runs the script, such as a notebook's kernel, do not count.

@@ -84,7 +84,8 @@ def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> s
         message = elastic_stalls.describe_admission(missing=cause)
         message += f" {explanation.conclusion}" if explanation else ""
     elif explanation:
-        message, cause = explanation.after(message), explanation.cause
+        message = explanation.after(message)
+        cause = explanation.cause
     advice = elastic_stalls.describe_deadlock() if is_fault else elastic_stalls.adapt_advice(advice)
     token = secrets.token_hex(8)
     if arbiter and arbiter(f"warned: {cause}", token, _WARNING_TTL_S) not in (token, None):

@@ -188,7 +188,9 @@ class _Job:
             self._add(report)
 
     def _add(self, report: Report) -> None:
-        rank, longest_s, present_s = report["rank"], 0.0, 0.0
+        rank = report["rank"]
+        longest_s = 0.0
+        present_s = 0.0
         # The recent past of each rank begins with one of its own calls.
         scale = self.elapsed_s / report["elapsed_s"] if report["elapsed_s"] > 0 else 1.0
         for group in report["groups"]:
@@ -282,7 +284,8 @@ def _cost(
     blocked_s = job.recurring_s if is_recurring else job.blocked_s
     # In a few long steps, a rank would look busy without its longest wait.
     own_s = fmean((job.usual_s if is_recurring else job.blocked_s)[rank] for rank in late)
-    costs, limit_s = {_MESSAGES: 0.0}, 0.0
+    costs = {_MESSAGES: 0.0}
+    limit_s = 0.0
     for key, by_waiter in waits.items():
         lost = [
             min(each.seconds - (each.longest_s if is_recurring else 0), blocked_s[waiter] - own_s)
@@ -336,11 +339,13 @@ def _rate(traffic: list[_Traffic], without: str | None = None) -> float | None:
 def _link_finding(
     job: _Job, suspect: _Direction, directions: dict[_Direction, list[_Traffic]]
 ) -> _Finding | None:
-    (host, is_outgoing), traffic = suspect, directions[suspect]
+    host, is_outgoing = suspect
+    traffic = directions[suspect]
     rates = [_rate(t, host) for each, t in directions.items() if each.is_outgoing == is_outgoing]
     if len({each.host for each in directions}) == 2:  # only the two directions can be compared
         rates = [_rate(directions.get(_Direction(host, not is_outgoing), []))]
-    rate, usual = _rate(traffic) or 0.0, median([each for each in rates if each] or [0.0])
+    rate = _rate(traffic) or 0.0
+    usual = median([each for each in rates if each] or [0.0])
     if rate * _SLOWER_BY >= usual:
         return None
     by_peer: dict[str, float] = defaultdict(float)

@@ -54,7 +54,8 @@ class Progress:
     @property
     def has_slowed(self) -> bool:
         """Whether the rate is significantly lower than earlier."""
-        rate, earlier = self.calls_per_s, self.earlier_calls_per_s
+        rate = self.calls_per_s
+        earlier = self.earlier_calls_per_s
         return rate is not None and earlier is not None and rate * _MIN_CHANGE < earlier
 
     @property
@@ -117,7 +118,8 @@ def idle_main_thread(entry: RankReport, min_turns: int = 0) -> RecentPast | None
     """Returns the main thread's calls if they have stopped, while background threads continue."""
     if not entry.report or not (main := entry.report.get("main_thread")):
         return None
-    past, overall = main["recent"], entry.report["recent"]
+    past = main["recent"]
+    overall = entry.report["recent"]
     if main["turns"] < min_turns or waits_for_thread(entry.stack):
         return None
     is_hidden = overall is not None and overall["idle_s"] + _MIN_RATE_S < past["idle_s"]
@@ -177,7 +179,8 @@ def _unusual_wait_s(report: Report) -> float:
     # A rank in join takes part in the calls of the others.
     if awaited is None or awaited[0]["waiter"] != "main" or awaited[0]["kind"] == "join":
         return 0.0
-    waited_s, recent = awaited[0]["waited_s"], awaited[1]["recent"]
+    waited_s = awaited[0]["waited_s"]
+    recent = awaited[1]["recent"]
     rows = recent["waited_for"] + recent["waited_for_messages"]
     usual_s = max((row["longest_s"] for row in rows), default=0.0)
     return waited_s if waited_s > _limit_s(usual_s) else 0.0
@@ -197,7 +200,8 @@ def _typical(pasts: Sequence[RecentPast]) -> RecentPast:
 
 def _rates(past: RecentPast) -> tuple[float | None, float | None]:
     """Returns the recent and the earlier rate. Both cover the time from a call to a call."""
-    recent_s, earlier_s = past["elapsed_s"] - past["idle_s"], past["earlier_s"]
+    recent_s = past["elapsed_s"] - past["idle_s"]
+    earlier_s = past["earlier_s"]
     has_earlier = earlier_s >= max(_MIN_EARLIER_S, _MIN_EARLIER_STEPS * past["step_pause_s"])
     return (
         past["calls"] / recent_s if recent_s >= _MIN_RATE_S and past["calls"] else None,
@@ -215,7 +219,8 @@ def _excuse(idle: Sequence[RecentPast], idle_s: float) -> str:
 
 
 def _describe_advance(progress: Progress, past: RecentPast) -> str:
-    rate, earlier = progress.calls_per_s, progress.earlier_calls_per_s
+    rate = progress.calls_per_s
+    earlier = progress.earlier_calls_per_s
     if rate is None:
         return "The job has just started."
     text = f"The job advances at {_rate_text(rate)}"
@@ -223,7 +228,8 @@ def _describe_advance(progress: Progress, past: RecentPast) -> str:
         is_faster = rate > earlier * _MIN_CHANGE
         change = "down" if progress.has_slowed else "up" if is_faster else ""
         text += f", {change} from {_rate_text(earlier)} earlier" if change else ", as earlier"
-    usual_s, longest_s = past["step_pause_s"], past["longest_pause_s"]
+    usual_s = past["step_pause_s"]
+    longest_s = past["longest_pause_s"]
     if progress.is_quiet:
         return (
             f"{text}. Its last call was {duration_text(past['idle_s'])} ago, and its steps pause "

@@ -148,7 +148,8 @@ def recent_part(report: Report) -> Report:
         return report
     part = report.copy()
     part["elapsed_s"] = past["elapsed_s"]
-    part["waiting_s"], part["transferring_s"] = past["waiting_s"], past["transferring_s"]
+    part["waiting_s"] = past["waiting_s"]
+    part["transferring_s"] = past["transferring_s"]
     part["groups"] = [cast(Group, {**group, **group["recent"]}) for group in report["groups"]]
     part["links"] = [link.copy() for link in report["links"]]
     for link in part["links"]:

@@ -65,7 +65,8 @@ def start_summary(rank: int, size: int) -> None:
     if rank != 0 or size == 1 or _owner_pid == pid or get_value("HORA_SUMMARY", os.environ) == "0":
         return
     _owner_pid = pid
-    summary, began = Summary(), time.monotonic()
+    summary = Summary()
+    began = time.monotonic()
 
     def print_summary() -> None:
         if os.getpid() == pid and uncaught_exception() is None:
@@ -81,12 +82,14 @@ def start_summary(rank: int, size: int) -> None:
 
 
 def _analyze_job(summary: Summary, began: float) -> None:
-    pause_s, never = MIN_RUN_S / _GROWTH, threading.Event()  # programs patch time.sleep
+    pause_s = MIN_RUN_S / _GROWTH
+    never = threading.Event()  # programs patch time.sleep
     while not never.wait(pause_s):
         cpu_s = time.thread_time()
         with contextlib.suppress(HoraError):
             # In an elastic job, another process may have become rank 0.
             if own_report()["rank"] == 0:
                 summary.update(collect_reports())
-        cpu_s, run_s = time.thread_time() - cpu_s, time.monotonic() - began
+        cpu_s = time.thread_time() - cpu_s
+        run_s = time.monotonic() - began
         pause_s = max((_GROWTH - 1) * run_s, min(cpu_s / _MAX_CPU_SHARE, run_s))

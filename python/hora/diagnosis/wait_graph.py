@@ -209,7 +209,8 @@ class WaitGraph:
 
     def _link_waiters(self, ends: Sequence[int]) -> None:
         """Gives each rank without a chain its shortest chain to one of ``ends``."""
-        queue, visited = list(ends), set()
+        queue = list(ends)
+        visited = set()
         for awaited in queue:
             link = self._links.get(awaited)
             for operation in self._awaited_in.get(awaited, ()):
@@ -243,7 +244,8 @@ class WaitGraph:
         return self._endings[key]
 
     def _end_in_cycle(self, first: int) -> Hang:
-        cycle, deadlock = self._cycles[first], self._deadlocks.get(first, [])
+        cycle = self._cycles[first]
+        deadlock = self._deadlocks.get(first, [])
         ranks = ranks_text(deadlock or cycle)
         if deadlock:
             text = f"This is a deadlock: {ranks} wait for each other."
@@ -259,7 +261,8 @@ class WaitGraph:
         state = self._state(root)
         missing = self.waits[last].operation.missing
         roots = sorted(r for r in missing if r not in self.waits and self._state(r) == state)
-        site, report = CallSite(), self._reports.get(root)
+        site = CallSite()
+        report = self._reports.get(root)
         if state == "ok":
             site = call_site(self._reports[root].stack, self._reports[last].stack)
         host = f" on {report.host}" if report and report.host else ""
@@ -273,7 +276,8 @@ class WaitGraph:
         return Hang((), text, roots, [], f"rank {root} {state} {site.place}", state != "ok")
 
     def _advice(self, rank: int, *, is_cycle: bool) -> str:
-        waiter, late = self._reports[rank], self._reports[self._links[rank].next]
+        waiter = self._reports[rank]
+        late = self._reports[self._links[rank].next]
         return advise(waiter, self.waits[rank].operation, late, is_cycle=is_cycle)
 
 

@@ -162,7 +162,9 @@ def _matches(message: Pending, rank: int, peer: _Member) -> bool:
 
 
 def _operation(group: Group, pending: Pending, missing: frozenset[int]) -> Operation:
-    name, kind, description = pending["name"], pending["kind"], _describe(pending)
+    name = pending["name"]
+    kind = pending["kind"]
+    description = _describe(pending)
     if where := _group_text(group):
         description += f" in {where}"
     is_torch = group["process_set"] is None
@@ -171,7 +173,8 @@ def _operation(group: Group, pending: Pending, missing: frozenset[int]) -> Opera
 
 
 def _describe(pending: Pending) -> str:
-    name, kind = pending["name"], pending["kind"]
+    name = pending["name"]
+    kind = pending["kind"]
     if is_monitored_barrier(pending):
         return "monitored_barrier"
     if _is_message(pending):

@@ -151,7 +151,8 @@ class _Call:
     _needs_reset = False  # a group has formed since the last sync, possibly in a skipped call
 
     def __init__(self, state: Recoverable, signature: str) -> None:
-        self._state, self._signature = state, signature
+        self._state = state
+        self._signature = signature
         self._hooks = state if isinstance(state, BaseState) else BaseState()
         self._recorder = self._hooks._stage_recorder
         self._sets = registration_batches()
@@ -170,7 +171,8 @@ class _Call:
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Returns the result of ``function``, or the recorded one if the job has finished it."""
-        first_rank, first_size = runtime.rank(), runtime.size()
+        first_rank = runtime.rank()
+        first_size = runtime.size()
         is_new_group = False
         try:
             while True:

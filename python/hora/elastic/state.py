@@ -211,7 +211,8 @@ class BaseObjectState(BaseState):
     def _broadcast_from(self, root: int) -> None:
         if not self._names:
             return
-        name, is_root = "hora.elastic.objects", runtime.rank() == root
+        name = "hora.elastic.objects"
+        is_root = runtime.rank() == root
         if (shared := self._references()) and objects.may_pickle(None):
             content = objects.broadcast_bytes(
                 lambda: references.dump_sharing(self._values(), shared), root, name

@@ -72,7 +72,10 @@ class BucketedAllreduce:
     def __init__(
         self, name: str, op: int, process_set: ProcessSet, buckets: Sequence[Sequence[int]]
     ) -> None:
-        self.name, self.op, self.process_set, self.buckets = name, op, process_set, buckets
+        self.name = name
+        self.op = op
+        self.process_set = process_set
+        self.buckets = buckets
 
     def crosses_network(self) -> bool:
         """Returns whether the process set has members on several hosts."""
@@ -99,7 +102,8 @@ class BucketedAllreduce:
         """
         if not self.buckets or not self.crosses_network():
             return self._submit(self.name, list(arrays), will_wait)[1:]
-        progress, flags = self._progress(), []
+        progress = self._progress()
+        flags = []
         for number, bucket in enumerate(self.buckets):
             values = [arrays[index] for index in bucket]
             early = progress.started.get(number)
@@ -114,8 +118,10 @@ class BucketedAllreduce:
         self, progress: _Progress, arrays: Sequence[Any], rest: list[int], last: Started
     ) -> list[Any]:
         *reduced, trailer = last.wait()
-        flags, count = (trailer > 0).tolist(), len(self.buckets)
-        is_changed, senders = flags[:count], flags[count:]
+        flags = (trailer > 0).tolist()
+        count = len(self.buckets)
+        is_changed = flags[:count]
+        senders = flags[count:]
         results = dict(zip(rest, reduced, strict=True))
         for number, bucket in enumerate(self.buckets):
             # A mismatch is raised by the repetition, unless an early start has caused it.

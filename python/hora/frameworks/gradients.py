@@ -36,7 +36,8 @@ class GradientOptions:
     check_replicas: bool = True
 
     def __post_init__(self) -> None:
-        factor, passes = self.gradient_predivide_factor, self.backward_passes_per_step
+        factor = self.gradient_predivide_factor
+        passes = self.backward_passes_per_step
         if self.op not in list(ReduceOp):
             raise UsageError(f"op={self.op!r} is invalid. Pass hvd.Average or hvd.Sum")
         if factor <= 0 or (factor != 1 and self.op != Average):
@@ -170,9 +171,11 @@ class GradientListReducer:
         self, pairs: list[tuple[Any, Any]], flags: dict[str, Any]
     ) -> tuple[list[Any], dict[str, Any]]:
         """Reduces the gradients of (gradient, variable) pairs together with the flags."""
-        options, compressor = self.options, self.options.compressor()
+        options = self.options
+        compressor = self.options.compressor()
         factor = options.gradient_predivide_factor
-        operands, contexts = [], {}
+        operands = []
+        contexts = {}
         for index, (gradient, variable) in enumerate(pairs):
             # An empty tensor stands in for a missing gradient, so that a mismatch is detected.
             operand = self._empty(variable.dtype) if gradient is None else gradient

@@ -17,7 +17,8 @@ from hora.core.ops import ReduceOp
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
-_OK, _FAILED = b"+", b"-"
+_OK = b"+"
+_FAILED = b"-"
 
 
 def broadcast_object(

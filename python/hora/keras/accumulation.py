@@ -72,7 +72,8 @@ def reduce_on_last_pass(
     sums = {i: part._accumulated_gradients[part._get_variable_index(variables[i])] for i in present}
 
     def total(index: int) -> Any:
-        gradient, earlier = grads[index], sums[index].value
+        gradient = grads[index]
+        earlier = sums[index].value
         if overwrites(variables[index]):
             return keras.ops.maximum(gradient, earlier)
         scale = part.loss_scale_factor  # Keras removes it before it accumulates.

@@ -120,7 +120,8 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
         # The optimizer's variables are included, because a warmup may start with a rate of 0.
         statistics = set(map(variable_id, model.non_trainable_weights))
         compared = [each for each in shared if variable_id(each) not in statistics]
-        names, values = list(map(path_of, compared)), list(map(value_of, compared))
+        names = list(map(path_of, compared))
+        values = list(map(value_of, compared))
         if difference := find_difference(names, values, hora.global_process_set):
             warn(
                 f"BroadcastGlobalVariablesCallback: the ranks train different models: {difference}."

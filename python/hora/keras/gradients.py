@@ -47,7 +47,8 @@ class ArrayReducer(GradientListReducer):
     def _allreduce(
         self, tensors: list[Any], name: str, error_context: ErrorContext, variables: Sequence[Any]
     ) -> list[Any]:
-        op, process_set = self.options.op, self.options.process_set
+        op = self.options.op
+        process_set = self.options.process_set
         bucketed = BucketedAllreduce(name, op, process_set, plan_buckets(variables, op))
         backend = keras.backend.backend() if bucketed.buckets else None
         with error_context():
@@ -67,7 +68,8 @@ class ArrayReducer(GradientListReducer):
         allreduce = torch_overlap.TensorAllreduce(
             plan.name, plan.op, plan.process_set, plan.buckets
         )
-        compressor, factor = self.options.compressor(), self.options.gradient_predivide_factor
+        compressor = self.options.compressor()
+        factor = self.options.gradient_predivide_factor
 
         def encode(gradient: Any) -> Any:
             return compressor.compress(gradient if factor == 1 else gradient * (1 / factor))[0]

@@ -162,8 +162,10 @@ def _apply_gradients(
 def _reduce(optimizer: Any, pairs: list[Any], share_overflow: bool = False) -> list[Any]:
     """Returns the (gradient, variable) pairs with reduced gradients, and records that."""
     distribution: Distribution = innermost(optimizer)._hora_distribution
-    options, variables = distribution.options, [variable for _, variable in pairs]
-    passes, is_local = options.backward_passes_per_step, distribution.are_local(variables)
+    options = distribution.options
+    variables = [variable for _, variable in pairs]
+    passes = options.backward_passes_per_step
+    is_local = distribution.are_local(variables)
     warn_about_second_reduction(options, variables, is_local)
     reducer = TensorFlowReducer(options)
 

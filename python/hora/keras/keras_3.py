@@ -59,7 +59,8 @@ def unwrap(wrapper: Any) -> Any:
 
 def loss_scale_methods(base: Any) -> dict[str, Callable[..., Any]]:
     """Returns methods for ``LossScaleOptimizer`` that reduce before they check for an overflow."""
-    apply, stateless_apply = base.apply, base.stateless_apply
+    apply = base.apply
+    stateless_apply = base.stateless_apply
 
     @without_autograph
     def reduce_and_apply(self: Any, grads: Sequence[Any], trainable_variables: Any = None) -> Any:
@@ -121,7 +122,8 @@ def _accumulates(optimizer: Any) -> bool:
 def _accumulate(optimizer: Any, grads: Sequence[Any], variables: list[Any]) -> list[Any]:
     """Returns the gradients to apply. Only the last pass of a step communicates."""
     distribution: Distribution = optimizer._hora_distribution
-    options, reducer = distribution.options, make_reducer(distribution.options)
+    options = distribution.options
+    reducer = make_reducer(distribution.options)
     passes = options.backward_passes_per_step
     factor = 1 if options.average_aggregated_gradients else passes  # Keras averages the passes.
     results = [reducer.densify(gradient) for gradient in grads]
@@ -131,7 +133,8 @@ def _accumulate(optimizer: Any, grads: Sequence[Any], variables: list[Any]) -> l
     for part in accumulation.parts_of(optimizer):
         known = part._trainable_variables_indices
         indices = [i for i, each in enumerate(variables) if part._var_key(each) in known]
-        own, updated = [results[i] for i in indices], [variables[i] for i in indices]
+        own = [results[i] for i in indices]
+        updated = [variables[i] for i in indices]
         reduce = functools.partial(_reduce, optimizer, variables=updated, accumulates=True)
         if part.gradient_accumulation_steps:
             own = accumulation.reduce_on_last_pass(part, own, updated, reduce)

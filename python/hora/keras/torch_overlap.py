@@ -47,7 +47,8 @@ class BackwardHooks:
         arrived: list[dict[int, Any]] = [{} for _ in allreduce.buckets]
 
         def collect(number: int, index: int, gradient: Any) -> None:
-            bucket, gradients = allreduce.buckets[number], arrived[number]
+            bucket = allreduce.buckets[number]
+            gradients = arrived[number]
             if gradient is not None and not gradient.is_sparse:
                 gradients[index] = gradient.detach()
                 if len(gradients) == len(bucket):

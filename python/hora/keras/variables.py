@@ -121,7 +121,8 @@ def warn_of_different_tables(model: Any) -> None:
         return numpy.array([] if layer.bin_boundaries is None else layer.bin_boundaries, "float64")
 
     layers = [layer for layer in model._flatten_layers() if _has_table(layer)]
-    names, tables = [layer.name for layer in layers], list(map(contents, layers))
+    names = [layer.name for layer in layers]
+    tables = list(map(contents, layers))
     if layers and (difference := find_difference(names, tables, global_process_set)):
         warn(
             f"the ranks encode their inputs differently: {difference}. A vocabulary or a list of "

@@ -89,7 +89,8 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     from_file = config_argv(given.config_file, parser) if given.config_file else []
     args = parser.parse_args(from_file + options)  # the last occurrence of a flag wins
     if bool(given.hosts) != bool(given.hostfile):  # either flag overrides both keys of the file
-        args.hosts, args.hostfile = given.hosts, given.hostfile
+        args.hosts = given.hosts
+        args.hostfile = given.hostfile
     settings, warnings = _settings(
         args, settings_from_args(given), settings_from_args(parser.parse_args(from_file))
     )

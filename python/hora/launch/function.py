@@ -226,7 +226,8 @@ def _results(folder: Path, size: int, code: int) -> list[Any]:
     error = None
     if failed:
         rank = root_cause({rank: outcomes[rank]["failure"] for rank in failed})
-        outcome, failure = outcomes[rank], outcomes[rank]["failure"]
+        outcome = outcomes[rank]
+        failure = outcomes[rank]["failure"]
         error = RankError(
             rank, outcome["kind"], outcome["message"], outcome["traceback"],
             reason=failure.reason, ranks=failure.ranks,

@@ -351,7 +351,9 @@ class Job:
             return False
         self._terminal.note(f"restarting all ranks ({self._attempt + 1} of {restarts.limit})")
         self._is_restarting = True
-        self._failed, self._running_root_cause, self._root_cause_slot = [], None, None
+        self._failed = []
+        self._running_root_cause = None
+        self._root_cause_slot = None
         self._schedule.plan((self._spec.grace_s + restarts.timeout_s, self._give_up_restart))
         self._group.begin_restart()
         return True

@@ -60,7 +60,8 @@ class SingleHostGroup(LocalRanks):
 
     def start(self, attempt: int = 0) -> None:
         """Starts all ranks."""
-        spec, node = self._spec, self._node
+        spec = self._spec
+        node = self._node
         try:
             host, rendezvous = self._set_up_node(node) if node else self._set_up_job(attempt)
         except (HoraError, OSError) as error:
@@ -133,7 +134,8 @@ class SingleHostGroup(LocalRanks):
 
     def _open_endpoint(self, size: int, job_id: str, generation: int) -> RendezvousEndpoint:
         """Opens the rendezvous endpoint of a generation. Raises HoraError or OSError."""
-        settings, key = self._spec.settings, new_job_key()
+        settings = self._spec.settings
+        key = new_job_key()
         if size == 1 or not needs_store({**os.environ, **settings}):
             return RendezvousEndpoint.on_this_host(size, job_id, key, generation)
         if self._store:

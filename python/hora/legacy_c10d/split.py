@@ -64,7 +64,8 @@ def _check_splits(split_ranks: Sequence[Sequence[int]], size: int) -> None:
 
 def _register(group: Any, backend_name: str, global_ranks: Sequence[int]) -> None:
     """Adds ``group`` to PyTorch's tables. Before 2.13, PyTorch has no function for this."""
-    world, tag = _c10d._world, f"ptd:{group.group_name}"  # codespell:ignore
+    world = _c10d._world
+    tag = f"ptd:{group.group_name}"  # codespell:ignore
     world.pg_map[group] = (backend_name, group.get_group_store())
     world.pg_names[group] = group.group_name
     world.pg_backend_config[group] = str(_c10d.BackendConfig(backend_name))

@@ -93,7 +93,8 @@ def call_operator(group: Any, method: str, args: Sequence[Any]) -> Any:
             result = operator.overload(*arguments)
         holder, started = _state.started or (None, None)
     finally:
-        _state.args, _state.started = outer_args, None
+        _state.args = outer_args
+        _state.started = None
     if result is None:  # monitored_barrier
         return None
     work = _Work.unbox(result[1] if isinstance(result, tuple) else result)
@@ -208,7 +209,8 @@ def _hold(work: Any) -> Any:
 
 def _box_reduce_op(op: ReduceOp) -> Any:
     """Returns ``op`` as an operator argument, which ``_kernel`` takes from a dummy call."""
-    converter, options = _Converter(), c10d.ReduceOptions()
+    converter = _Converter()
+    options = c10d.ReduceOptions()
     options.reduceOp = op
     with hidden_from_torch():
         converter.reduce([torch.empty(0, device="cpu")], options)

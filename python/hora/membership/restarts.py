@@ -50,7 +50,8 @@ def launcher_prefix() -> Path:
 
 def make_scratch_directory() -> Path:
     """Creates a directory in this rank's TMPDIR, which the launcher removes. Raises OSError."""
-    own, launchers = scratch_prefix(os.environ), launcher_prefix()
+    own = scratch_prefix(os.environ)
+    launchers = launcher_prefix()
     directory = Path(tempfile.mkdtemp(prefix=own.name, dir=own.parent.absolute()))
     if own != launchers:
         with contextlib.suppress(OSError):  # the script may have left a full disk for this one

@@ -32,7 +32,8 @@ def start_store(
     """
     export_settings(settings)
     local = endpoint(resolve(address), port)
-    server, interfaces = native.StoreServer, list(configured_interfaces(os.environ))
+    server = native.StoreServer
+    interfaces = list(configured_interfaces(os.environ))
     with reraising((RuntimeError, OSError), HoraError):
         return server(local, job_id, bytes.fromhex(key), interfaces)
 

@@ -31,7 +31,8 @@ def cpu_sockets(
     sockets: dict[int, dict[int, dict[int, Core]]] = {}
     first_socket_of: dict[int, int] = {}
     for cpu in sorted(cpus, key=lambda cpu: (node_of.get(cpu, 0), cpu)):
-        topology, node = sysfs / f"cpu/cpu{cpu}/topology", node_of.get(cpu, 0)
+        topology = sysfs / f"cpu/cpu{cpu}/topology"
+        node = node_of.get(cpu, 0)
         socket = min(_read_ranges(topology / "physical_package_id"), default=0)
         if not split_nodes:
             socket = first_socket_of.setdefault(node, socket)

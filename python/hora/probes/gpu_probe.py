@@ -74,7 +74,9 @@ def _query_plugin(plugin: str, runs_kernel: bool, result: dict[str, Any]) -> Non
     table = get().contents
     if table.abi != _ABI:
         raise RuntimeError(f"{plugin} belongs to another version of hora")
-    error, text, count = _Error(), ctypes.create_string_buffer(256), c_int32()
+    error = _Error()
+    text = ctypes.create_string_buffer(256)
+    count = c_int32()
     failed = table.describe(text, len(text), byref(count), byref(error))
     result["cuda"] = text.value.decode(errors="replace")
     if failed or count.value == 0:
@@ -96,8 +98,11 @@ def _query_plugin(plugin: str, runs_kernel: bool, result: dict[str, Any]) -> Non
 
 def _run_kernel(table: _Table) -> None:
     """Fills memory on the first GPU and reads it back. Raises ``RuntimeError`` on a failure."""
-    error, stream, memory = _Error(), c_void_p(), c_void_p()
-    written, read = c_int32(0x686F7261), c_int32()
+    error = _Error()
+    stream = c_void_p()
+    memory = c_void_p()
+    written = c_int32(0x686F7261)
+    read = c_int32()
     # A copy to pageable memory returns when it is complete.
     if (
         table.create_stream(0, 0, byref(stream), byref(error))

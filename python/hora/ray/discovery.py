@@ -71,7 +71,8 @@ class TestDiscovery(RayHostDiscovery):
                 "TestDiscovery does not stop nodes; run 'ray kill-random-node' instead"
             )
         super().__init__(use_gpu, cpus_per_slot, gpus_per_slot, **per_worker)
-        self._min_hosts, self._max_hosts = min_hosts, max_hosts
+        self._min_hosts = min_hosts
+        self._max_hosts = max_hosts
         self._interval_s = change_frequency_s
         self._next_change = time.monotonic() + change_frequency_s
         self._verbose = verbose

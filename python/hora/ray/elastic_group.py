@@ -93,7 +93,8 @@ class ElasticGroup:
     def execute(self, function: Callable[[Any], Any]) -> list[Any]:
         """Calls the function with a new executable on every rank, including late joiners."""
         assert self._driver
-        make_executable, size = self._make_executable, self._limits.max_size or 1
+        make_executable = self._make_executable
+        size = self._limits.max_size or 1
         return self._driver.run(
             ClusterTask.create(lambda: function(make_executable()), (), {}, size)
         )

@@ -128,7 +128,8 @@ class FixedGroup:
         """Kills the actors."""
         for actor in self._actors:
             ray.kill(actor)
-        self._actors, self._in_session = [], False
+        self._actors = []
+        self._in_session = False
         if self._own_placement is not None:
             remove_placement_group(self._own_placement)
             self._own_placement = None
@@ -151,7 +152,8 @@ class FixedGroup:
     def _gather(self, refs: Sequence[Any]) -> list[Any]:
         # Each actor ends its session right after its call, so that no peer waits for it.
         endings = [] if self.keeps_session else self._end_session()
-        results, failures = [], {}
+        results = []
+        failures = {}
         for rank, ref in enumerate(refs):
             try:
                 results.append(ray.get(ref))

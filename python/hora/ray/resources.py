@@ -22,7 +22,8 @@ def wait_for_resources(wait: Callable[[float | None], bool], ranks: int, spec: A
     delay_s = min(_WARNING_DELAY_S, spec.timeout_s or _WARNING_DELAY_S)
     if wait(delay_s):
         return
-    total, free = ray.cluster_resources(), ray.available_resources()
+    total = ray.cluster_resources()
+    free = ray.available_resources()
     needs = ", ".join(
         f"{ranks * amount:g} {name} (the cluster has {total.get(name, 0):g}, "
         f"{free.get(name, 0):g} free)"

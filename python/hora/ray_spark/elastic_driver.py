@@ -156,7 +156,9 @@ class ElasticDriver:
         """Kills the workers."""
         for worker in [*self.ranks, *self._starting.values()]:
             worker.remote.kill()
-        self.ranks, self._starting, self._callbacks = [], {}, {}
+        self.ranks = []
+        self._starting = {}
+        self._callbacks = {}
 
     @property
     def _is_complete(self) -> bool:
@@ -269,7 +271,8 @@ class ElasticDriver:
             cause = self._find_root_cause(worker, error)
             raise cause from cause.__cause__
         # The result may arrive before the rank's messages.
-        worker.exit_code, worker.has_joined = 0, True
+        worker.exit_code = 0
+        worker.has_joined = True
         worker.exit_report.is_training = has_exited = isinstance(result, Exited)
         worker.exit_report.has_returned = not has_exited
         if has_exited and result.has_received_sigterm and worker.has_work_left:

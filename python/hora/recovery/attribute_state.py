@@ -53,7 +53,8 @@ class AttributeState:
     """
 
     def __init__(self, model: nn.Module, owners: Mapping[str, Owner]) -> None:
-        self._model, self._owners = model, owners
+        self._model = model
+        self._owners = owners
         weights = _addresses(model)
         self._initial = {path: _fingerprint(x.value, weights) for path, x in self._find().items()}
         self._objects: dict[str, tuple[Any, int]] | None = None
@@ -65,7 +66,11 @@ class AttributeState:
 
     def dump(self, checkpointed: Collection[Any] = ()) -> dict[str, Any]:
         """Returns the data for ``load``, except for some optimizers. It refers to live values."""
-        values, unchanged, states, lost, objects = {}, {}, {}, [], self._objects or {}
+        values = {}
+        unchanged = {}
+        states = {}
+        lost = []
+        objects = self._objects or {}
         weights = _addresses(self._model)
         for path, item in self._find().items():
             if isinstance(item.value, _STATEFUL):
@@ -88,7 +93,8 @@ class AttributeState:
 
     def load(self, saved: Mapping[str, Any], *, only_missing: bool = False) -> list[str]:
         """Restores a ``dump``, or only adds attributes. Returns what it could not restore."""
-        found, lost = self._find(), list(saved["lost"])
+        found = self._find()
+        lost = list(saved["lost"])
         holders = {path.rpartition(".")[0]: item.holder for path, item in found.items()}
         holders |= {name: owner.value for name, owner in self._owners.items()}
         for path, value in saved["values"].items():
@@ -155,7 +161,8 @@ def _structure(model: nn.Module) -> dict[str, tuple[str, int]]:
 
 def _walk(path: str, owner: Owner, seen: set[int], depth: int) -> Iterator[tuple[str, _Attribute]]:
     """Yields the attributes of an object and of its parts, except for the objects in ``seen``."""
-    holder, values = owner.value, dict(getattr(owner.value, "__dict__", {}))
+    holder = owner.value
+    values = dict(getattr(owner.value, "__dict__", {}))
     if is_module := isinstance(holder, nn.Module):
         values = {name: item for name, item in values.items() if name not in _MODULE_INTERNALS}
         values |= holder._parameters | holder._buffers | holder._modules

@@ -33,7 +33,8 @@ _WRAPPERS = (types.MethodType, types.CellType, functools.partial, types.SimpleNa
 
 def attributes_digest(dataset: Any) -> str:
     """Returns a digest of the values that ``dataset`` refers to, starting with the nearest ones."""
-    digest, pending = hashlib.blake2b(digest_size=16), deque([dataset])
+    digest = hashlib.blake2b(digest_size=16)
+    pending = deque([dataset])
     seen: dict[int, Any] = {}  # holds the values, so that no id is reused
     count = 1
     while pending:

@@ -125,7 +125,8 @@ class CommitStore:
                 for part in next((r["parts"] for r in records if r["number"] == number), ()):
                     holders[int(part)].append(rank)
             if all(holders):
-                header, listings = record["header"], record["listings"]
+                header = record["header"]
+                listings = record["listings"]
                 return StoredCommit(number, header, listings, holders, is_finished)
         return None
 
@@ -135,7 +136,8 @@ class CommitStore:
         Also gives a new host its copies, so that the commit survives the next failure. Raises
         OSError on all ranks if a host cannot write the files.
         """
-        self._has_commit, error = True, ""
+        self._has_commit = True
+        error = ""
         if self._is_leader:
             memory = _memory()
             while memory.number > commit.number:
@@ -168,7 +170,8 @@ class CommitStore:
                 for leader in set(self._leaders) - set(holders):
                     for work in self._send(held[str(host)], leader):
                         work.wait()
-            is_held, listing = self.rank in holders, commit.listings[host]
+            is_held = self.rank in holders
+            listing = commit.listings[host]
             parts.append(held[str(host)] if is_held else self._receive(listing, holders[0]))
         return parts
 

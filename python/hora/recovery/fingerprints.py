@@ -62,7 +62,8 @@ class DataDigest(NamedTuple):
 
 def data_digest(datasets: Sequence[Any]) -> DataDigest:
     """Returns the digest of datasets that the training has not started to read."""
-    digests, is_complete = [], True
+    digests = []
+    is_complete = True
     for dataset in datasets:
         if hasattr(dataset, "hora_fingerprint"):
             digests.append(attributes_digest(dataset.hora_fingerprint))

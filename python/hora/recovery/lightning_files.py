@@ -51,7 +51,8 @@ class TrainerFiles:
             if logger.root_dir == log["root"] and logger.version != log["version"]:
                 with contextlib.suppress(OSError):
                     os.rmdir(logger.log_dir)
-                logger._version, logger._experiment = log["version"], None
+                logger._version = log["version"]
+                logger._experiment = None
                 with warnings.catch_warnings():
                     warnings.filterwarnings("ignore", "Experiment logs directory")
                     _ = logger.experiment
@@ -61,7 +62,8 @@ class TrainerFiles:
         """Gives each CSV log the rows that it had at the commit."""
         for logger, log in zip(self._logs, saved["logs"], strict=False):
             writer = logger.experiment
-            writer.metrics, writer.metrics_keys = list(log["pending"]), list(log["keys"])
+            writer.metrics = list(log["pending"])
+            writer.metrics_keys = list(log["keys"])
             if log["content"] is not None:
                 writer._fs.pipe_file(writer.metrics_file_path, log["content"])
             elif writer._fs.isfile(writer.metrics_file_path):
@@ -88,7 +90,8 @@ class TrainerFiles:
         self, saver: Any, original: Callable[..., bool], path: str, *args: Any
     ) -> bool:
         """Runs on all ranks, before the callback writes the first name that is not in use."""
-        exists, name = original(path, *args), saver._fs._strip_protocol(path)
+        exists = original(path, *args)
+        name = saver._fs._strip_protocol(path)
         is_leftover = self._trainer.strategy.broadcast(name in self._leftovers)
         self._leftovers.discard(name)
         return exists and not is_leftover

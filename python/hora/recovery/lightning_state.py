@@ -29,8 +29,10 @@ class TrainingState:
     """Saves and loads the state of one ``fit``, except for its data. Not thread-safe."""
 
     def __init__(self, trainer: Any, lightning: Any) -> None:
-        self._trainer, self._lightning = trainer, lightning
-        self._module, self._connector = trainer.lightning_module, trainer._checkpoint_connector
+        self._trainer = trainer
+        self._lightning = lightning
+        self._module = trainer.lightning_module
+        self._connector = trainer._checkpoint_connector
         self.attributes = AttributeState(self._module, self._owners())
 
     def _callbacks(self, *names: str) -> list[Any]:
@@ -75,7 +77,8 @@ class TrainingState:
         """Returns this rank's other state."""
         trainer = self._trainer
         names = {item: name for name, item in self._module.named_parameters()}
-        results, shared = None, {id(item): name for name, item in self._shared().items()}
+        results = None
+        shared = {id(item): name for name, item in self._shared().items()}
         with contextlib.suppress(Exception):  # a metric may refer to a process group
             logged = dict(trainer.fit_loop.epoch_loop._results)
             results = references.dumps(logged, lambda item: shared.get(id(item)))
@@ -123,7 +126,8 @@ class TrainingState:
         try:
             yield
         finally:
-            self._connector._loaded_checkpoint, self._module._strict_loading = {}, strict
+            self._connector._loaded_checkpoint = {}
+            self._module._strict_loading = strict
 
     @contextlib.contextmanager
     def starting_epoch(self, saved: dict[str, Any]) -> Iterator[None]:
@@ -154,7 +158,8 @@ class TrainingState:
         if saved["syncs_buffers"] is not None:
             trainer.strategy.model.require_forward_param_sync = saved["syncs_buffers"]
         trainer.accumulate_grad_batches = saved["accumulate_grad_batches"]
-        trainer.should_stop, self._connector._ckpt_path = saved["should_stop"], saved["ckpt_path"]
+        trainer.should_stop = saved["should_stop"]
+        self._connector._ckpt_path = saved["ckpt_path"]
         vars(trainer._logger_connector).update(saved["metrics"])
         try:
             results = references.loads(saved["results"], self._shared().__getitem__)

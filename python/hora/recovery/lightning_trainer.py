@@ -46,7 +46,8 @@ def patch_trainer(package: str) -> None:
     """Installs the wrappers in ``package``, once."""
     lightning = importlib.import_module(package)
     fetcher = importlib.import_module(f"{package}.loops.fetchers")._DataFetcher
-    original_fit, original_iter = lightning.Trainer.fit, fetcher.__iter__
+    original_fit = lightning.Trainer.fit
+    original_iter = fetcher.__iter__
 
     @functools.wraps(original_fit)
     def fit(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -69,11 +70,13 @@ def patch_trainer(package: str) -> None:
         return original_iter(self)
 
     record_creations(lightning.Trainer)
-    lightning.Trainer.fit, fetcher.__iter__ = fit, start_pass
+    lightning.Trainer.fit = fit
+    fetcher.__iter__ = start_pass
 
 
 def _can_recover(trainer: Any, lightning: Any) -> bool:
-    strategies, strategy = lightning.strategies, trainer.strategy
+    strategies = lightning.strategies
+    strategy = trainer.strategy
     is_replicated = isinstance(strategy, strategies.DDPStrategy | strategies.SingleDeviceStrategy)
     if not is_replicated or isinstance(strategy, strategies.DeepSpeedStrategy):
         raise sharding_error(type(strategy).__name__)
@@ -90,7 +93,8 @@ class _FitRecovery:
     """Owns the hooks of one ``fit``."""
 
     def __init__(self, trainer: Any, lightning: Any) -> None:
-        self._trainer, self._lightning = trainer, lightning
+        self._trainer = trainer
+        self._lightning = lightning
         self._connector = trainer._checkpoint_connector
         self._loop = trainer.fit_loop.epoch_loop
         self._marker = lightning.Callback()  # Lightning's tuners replace all callbacks for a while
@@ -151,7 +155,8 @@ class _FitRecovery:
 
     def _resume_start(self, *args: Any, **kwargs: Any) -> None:
         """Loads the last commit in place of ``ckpt_path``, once the ranks have met."""
-        trainer, connector = self._trainer, self._connector
+        trainer = self._trainer
+        connector = self._connector
         del connector.resume_start
 
         def read_own_step() -> int | None:
@@ -169,7 +174,8 @@ class _FitRecovery:
             if not connector._loaded_checkpoint:
                 self._original_resume(*args, **kwargs)
             return
-        connector._loaded_checkpoint, connector._ckpt_path = {}, None
+        connector._loaded_checkpoint = {}
+        connector._ckpt_path = None
         self._saved = _load(directory / f"rank-{trainer.global_rank}.pt", None)
         self._checkpoint = _load(directory / _CHECKPOINT, "cpu")
         self._files.reopen(self._saved["files"])
@@ -224,8 +230,10 @@ class _FitRecovery:
         self._original_advance(fetcher)
 
     def _on_batch_boundary(self, call: TrainingCall, fetcher: Any) -> None:
-        step, is_first = self._trainer.global_step, self._last_step is None
-        can_commit, save = hasattr(fetcher, "batches"), functools.partial(self._save, fetcher)
+        step = self._trainer.global_step
+        is_first = self._last_step is None
+        can_commit = hasattr(fetcher, "batches")
+        save = functools.partial(self._save, fetcher)
         finished = self._loop.batch_progress.current.ready
         if is_first or not finished:  # after ckpt_path, a pass may start within an epoch
             self._pass = {"state": get_state(self._loaders), "start": finished}
@@ -246,10 +254,12 @@ class _FitRecovery:
             call.commit_soon()
         if not is_first and step != self._last_step and can_commit:
             call.on_step_boundary(step, save)  # the optimizer has just stepped
-        self._last_step, self._last_saves = step, saves
+        self._last_step = step
+        self._last_saves = saves
 
     def _save(self, fetcher: Any, directory: Path) -> None:
-        trainer, at_commit = self._trainer, get_state(self._loaders)
+        trainer = self._trainer
+        at_commit = get_state(self._loaders)
         checkpoint = self._state.dump_checkpoint()
         # Lightning would give all ranks the loader states of rank 0.
         loaders = checkpoint["loops"]["fit_loop"]["state_dict"].pop("combined_loader", [])
@@ -270,7 +280,10 @@ class _FitRecovery:
 
     def _restore(self, fetcher: Any) -> list[str]:
         """Returns to the commit within its epoch. Returns the reasons why that is not exact."""
-        saved, checkpoint, self._saved, self._checkpoint = self._saved, self._checkpoint, {}, {}
+        saved = self._saved
+        checkpoint = self._checkpoint
+        self._saved = {}
+        self._checkpoint = {}
         if not self._repeats_epoch_start:
             self._state.start_epoch(saved["state"])
         reasons = self._state.load(checkpoint, saved["state"])
@@ -292,8 +305,10 @@ class _FitRecovery:
 
     def _restore_position(self, fetcher: Any, saved: dict[str, Any]) -> list[str]:
         reasons: list[str] = []
-        loaders, finished = self._loaders, self._loop.batch_progress.current.ready
-        (at_pass_start, at_commit), self._pass = saved["loader states"], saved["pass"]
+        loaders = self._loaders
+        finished = self._loop.batch_progress.current.ready
+        at_pass_start, at_commit = saved["loader states"]
+        self._pass = saved["pass"]
         set_state(loaders, at_pass_start)
         fetcher.combined_loader._load_state_dicts(saved["loaders"])
         iter(fetcher)  # Lightning has started its pass before it set the sampler's epoch
@@ -313,7 +328,8 @@ class _FitRecovery:
 
 
 def _settings_of(trainer: Any) -> dict[str, str]:
-    module, seed = trainer.lightning_module, torch.initial_seed()
+    module = trainer.lightning_module
+    seed = torch.initial_seed()
     values = {name: getattr(trainer, name) for name in _SETTINGS}
     values["the seed"] = seed if seed < 1 << 32 else None  # PyTorch's own seeds are larger
     for owner in (trainer.datamodule, module):

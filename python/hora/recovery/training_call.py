@@ -168,7 +168,8 @@ class TrainingCall:
             if os.environ[RESTART_COUNT] != "0" and not results:
                 notify("no complete commit is left; the training starts as in the first attempt")
             return "start"
-        earlier, reason = commit.header["earlier"], self._reason_not_to_resume(commit)
+        earlier = commit.header["earlier"]
+        reason = self._reason_not_to_resume(commit)
         if len(earlier) < len(results):
             return "start"
         if self._is_from_another_run(commit):
@@ -189,7 +190,8 @@ class TrainingCall:
         After a restart, the shell script may skip the finished runs. It may also give an unfinished
         run other arguments, such as a checkpoint or a directory with a timestamp.
         """
-        own, saved = self._header, commit.header
+        own = self._header
+        saved = commit.header
         if None in (own["run"], saved["run"]):
             return commit.is_finished
         names = ["run", "arguments"] if commit.is_finished else ["run"]
@@ -197,7 +199,8 @@ class TrainingCall:
 
     def _reason_not_to_resume(self, commit: StoredCommit) -> str:
         """Returns why the commit may belong to another training, or "" if it is this call's."""
-        own, saved = self._header, commit.header
+        own = self._header
+        saved = commit.header
         names = saved["settings"] | own["settings"]
         changed = [n for n in names if saved["settings"].get(n) != own["settings"].get(n)]
         if all(saved[key] != own[key] for key in ("weights", "reproducible weights")):
@@ -239,7 +242,8 @@ class TrainingCall:
             if mismatch := self._store.allgather(mismatch)[0]:
                 self._reject(saved["step"], mismatch)
             notify(f"resuming from the commit of step {step}")
-        self._last_step, self._last_time = step, time.monotonic()
+        self._last_step = step
+        self._last_time = time.monotonic()
         self._next_step = step + (self._fixed_interval or 1)
 
     def report_differences(self, reasons: Iterable[str], wrapped_model: torch.nn.Module) -> None:
@@ -287,7 +291,8 @@ class TrainingCall:
             self._next_step = self._last_step + 1
 
     def _commit(self, step: int, save: Callable[[Path], None]) -> None:
-        start_time, error = time.monotonic(), ""
+        start_time = time.monotonic()
+        error = ""
         try:
             save(self._store.next_directory())
         except Exception as cause:  # a full disk, for example, must not end the training
@@ -304,7 +309,8 @@ class TrainingCall:
             self._has_warned = True
             notify(f"cannot commit step {step}, so a failure will lose more steps: {errors[0]}")
         self._store.store(None if errors else header)
-        self._last_step, self._last_time = step, time.monotonic()
+        self._last_step = step
+        self._last_time = time.monotonic()
         self._last_duration_s = self._last_time - start_time
         self._next_step = step + (self._fixed_interval or max(1, interval))
 

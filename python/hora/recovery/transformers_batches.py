@@ -33,7 +33,8 @@ class Batches:
 
     def _trainer_position(self) -> tuple[int, int]:
         """Returns the epoch and the step in it at which ``Trainer`` would resume now."""
-        args, state = self._trainer.args, self._trainer.state
+        args = self._trainer.args
+        state = self._trainer.state
         try:
             steps = math.ceil(len(self._loader) / args.gradient_accumulation_steps)
         except TypeError:
@@ -48,7 +49,8 @@ class Batches:
     def begin_epoch(self) -> None:
         """Records the state with which the trainer is about to start a pass."""
         epoch, step = (self._pass["epoch"] + 1, 0) if self._pass else self._trainer_position()
-        loaders, self._iterator = [self._loader], None
+        loaders = [self._loader]
+        self._iterator = None
         self._pass = {
             "epoch": epoch,
             "first step": self._trainer.state.global_step - step,
@@ -64,7 +66,8 @@ class Batches:
     def load(self, saved: dict[str, Any]) -> list[str]:
         """Continues the pass of a ``dump``. Returns why that may not be exact. Collective."""
         trainer = self._trainer
-        step, reasons = trainer.state.global_step - saved["first step"], []
+        step = trainer.state.global_step - saved["first step"]
+        reasons = []
         if (saved["epoch"], step) != self._trainer_position():
             cause = "an epoch has ended early. Let each epoch read all its batches"
             if trainer.args.ignore_data_skip:
@@ -85,14 +88,17 @@ class Batches:
         if self._at_fetch is not None:  # the trainer has loaded its own generators since ``load``
             set_state([self._loader], self._at_fetch)
             self._at_fetch = None
-        states, earlier = get_state([self._loader]), self._pass["at fetches"].get(step - 1)
+        states = get_state([self._loader])
+        earlier = self._pass["at fetches"].get(step - 1)
         self._pass["at first fetch"] = self._pass["at first fetch"] or states
         self._pass["at fetches"] = {step - 1: earlier, step: states}
         return original(iterator if self._iterator is None else self._iterator, *args, **kwargs)
 
     def _resume(self, step: int) -> list[str]:
         """Reads a new pass up to the first batch of a step."""
-        loader, saved, first = self._loader, self._pass, max(step - 2, 0)
+        loader = self._loader
+        saved = self._pass
+        first = max(step - 2, 0)
         batches = self._trainer.args.gradient_accumulation_steps
         set_state([loader], saved["at start"])
         owners = [loader]

@@ -130,7 +130,8 @@ class _CommitCallback(transformers.TrainerCallback):
     """
 
     def __init__(self, trainer: Any, call: TrainingCall) -> None:
-        self._trainer, self._call = trainer, call
+        self._trainer = trainer
+        self._call = call
         self._batches = Batches(trainer)
         self._file = f"hora-{trainer.args.process_index}.pt"
         self._saved: dict[str, Any] = {}  # this rank's file, until the epoch has begun
@@ -144,7 +145,8 @@ class _CommitCallback(transformers.TrainerCallback):
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Adds this callback and its hooks to the trainer."""
-        trainer, handler = self._trainer, self._trainer.callback_handler
+        trainer = self._trainer
+        handler = self._trainer.callback_handler
         hooks: list[tuple[Any, str, Any]] = [
             (trainer, "get_batch_samples", self._batches.fetch),
             (handler, "on_epoch_begin", self._begin_epoch),
@@ -166,7 +168,8 @@ class _CommitCallback(transformers.TrainerCallback):
             yield
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        model, mismatch = self._trainer.model, ""
+        model = self._trainer.model
+        mismatch = ""
         owners = {type(model).__name__: Owner(model)}
         for callback in self._own_callbacks():
             name = type(callback).__name__
@@ -197,7 +200,8 @@ class _CommitCallback(transformers.TrainerCallback):
 
     def _restore(self, saved: dict[str, Any]) -> list[str]:
         """Returns to the commit within its epoch. Returns the reasons why that is not exact."""
-        trainer, path = self._trainer, str(self._call.checkpoint)
+        trainer = self._trainer
+        path = str(self._call.checkpoint)
         trainer.args.eval_on_start = self._eval_on_start
         if self._own_callbacks():
             trainer._load_from_checkpoint(path)
@@ -245,7 +249,8 @@ class _CommitCallback(transformers.TrainerCallback):
 
     def _save(self, directory: Path) -> None:
         """Writes what ``_save_checkpoint`` does, but neither rotates nor uploads checkpoints."""
-        trainer, path = self._trainer, str(directory)
+        trainer = self._trainer
+        path = str(directory)
         _save_model(trainer, directory)
         trainer._save_optimizer_and_scheduler(path)
         trainer._save_scaler(path)

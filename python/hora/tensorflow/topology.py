@@ -11,7 +11,9 @@ from hora.frameworks.tensorflow.execution import query
 
 __all__ = ["local_rank_op", "local_size_op", "process_set_included_op", "rank_op", "size_op"]
 
-_UNKNOWN_SET, _NOT_INITIALIZED = -2, -1  # Horovod's results of process_set_included_op
+# Horovod's results of process_set_included_op
+_UNKNOWN_SET = -2
+_NOT_INITIALIZED = -1
 
 
 @without_autograph

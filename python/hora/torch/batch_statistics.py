@@ -52,14 +52,16 @@ class _SyncNormalize(torch.autograd.Function):
         source = input if _is_fused(input) else _upcast(input)
         mean, variance, counts, count = _gather_statistics(source, name, process_set)
         dtype = _wide_dtype(input)
-        inv_std, center = torch.rsqrt(variance + eps).to(dtype), mean.to(dtype)
+        inv_std = torch.rsqrt(variance + eps).to(dtype)
+        center = mean.to(dtype)
         affine = _cast(weight, dtype), _cast(bias, dtype)
         if _is_fused(input):
             result = torch.batch_norm_elemt(input, *affine, center, inv_std, eps)
         else:
             result = functional.batch_norm(source, center, variance.to(dtype), *affine, eps=eps)
         ctx.save_for_backward(input, weight, center, inv_std, counts)
-        ctx.name, ctx.process_set = name, process_set
+        ctx.name = name
+        ctx.process_set = process_set
         ctx.mark_non_differentiable(mean, variance, count)
         ctx.set_materialize_grads(False)
         return result.to(input.dtype), mean, variance, count
@@ -94,7 +96,8 @@ def _start_backward(
     """Computes the sums of the gradient and of its product with the normalized input."""
     per_channel = [1, -1, *[1] * (input.dim() - 2)]  # a shape that broadcasts against the input
     normalized = (_upcast(input) - mean.reshape(per_channel)) * inv_std.reshape(per_channel)
-    wide, axes = _upcast(gradient), _reduced_dims(gradient)
+    wide = _upcast(gradient)
+    axes = _reduced_dims(gradient)
     sums = torch.stack([wide.sum(axes), (wide * normalized).sum(axes)])
 
     def finish(counts: torch.Tensor, weight: torch.Tensor | None) -> torch.Tensor:

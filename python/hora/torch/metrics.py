@@ -62,7 +62,8 @@ class DistributedLossReducer:
         self._process_set = process_set
         self._name = f"DistributedLossReducer.{_reducers.next()}"
         self._until_next = 1
-        self._sum, self._count = 0.0, 0
+        self._sum = 0.0
+        self._count = 0
         self._under_way: Handle | None = None
         self._value: float | None = None
 
@@ -83,7 +84,8 @@ class DistributedLossReducer:
         is_first = self._value is None
         self.finish()
         mean = torch.tensor(self._sum / self._count, dtype=torch.float64, device="cpu")
-        self._sum, self._count = 0.0, 0
+        self._sum = 0.0
+        self._count = 0
         self._under_way = allreduce_async_(
             mean, name=self._name, op=self._op, process_set=self._process_set
         )

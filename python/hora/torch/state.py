@@ -62,7 +62,8 @@ def _start_broadcast(
         target = tensor.detach()
         for axis, stride in enumerate(tensor.stride()):
             if stride == 0 and tensor.shape[axis] > 1:
-                target, received = target.narrow(axis, 0, 1), received.narrow(axis, 0, 1)
+                target = target.narrow(axis, 0, 1)
+                received = received.narrow(axis, 0, 1)
         target.copy_(received)
         return tensor
 

@@ -19,7 +19,8 @@ _Model: Any = DistributedDataParallel
 @functools.cache
 def patch_ddp_compression(load_policy: Callable[[], Any]) -> None:
     """Passes each new or joining model to the module that ``load_policy`` returns, once."""
-    create_reducer, join_hook = _Model._ddp_init_helper, _Model.join_hook
+    create_reducer = _Model._ddp_init_helper
+    join_hook = _Model.join_hook
 
     def create_reducer_and_plan(model: Any, /, *args: Any, **kwargs: Any) -> None:
         create_reducer(model, *args, **kwargs)

@@ -23,7 +23,8 @@ _Reducer: Any = Reducer
 @functools.cache
 def patch_ddp_logger(backend_of: Callable[[Any], Any]) -> None:
     """Hides the name "gloo" from the logger if ``backend_of`` finds hora in the group, once."""
-    create_reducer, log = _Reducer.__init__, _Logger.set_construction_data_and_log
+    create_reducer = _Reducer.__init__
+    log = _Logger.set_construction_data_and_log
     thread = threading.local()  # a reducer does not reveal its group, but its logger follows it
 
     def create_and_record(reducer: Any, *args: Any, **kwargs: Any) -> None:

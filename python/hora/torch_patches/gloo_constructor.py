@@ -91,7 +91,8 @@ def _parse(
 
 
 def _record_devices(gloo_class: Any) -> None:
-    original, devices_property = gloo_class.create_device, gloo_class._Options._devices
+    original = gloo_class.create_device
+    devices_property = gloo_class._Options._devices
 
     def create_device(hostname: str = "", interface: str = "", *args: Any, **kwargs: Any) -> Any:
         device = original(hostname, interface, *args, **kwargs)

@@ -25,7 +25,8 @@ def patch_loader_iterator(
 
     Idempotent.
     """
-    original, original_next = _BaseDataLoaderIter.__init__, _BaseDataLoaderIter.__next__
+    original = _BaseDataLoaderIter.__init__
+    original_next = _BaseDataLoaderIter.__next__
 
     @functools.wraps(original)
     def construct(self: Any, loader: Any) -> None:

@@ -48,7 +48,8 @@ def fall_back_on_failure(is_elastic: bool) -> None:
 def _create_or_fall_back(
     attempt: Callable[[], Any], arguments: Mapping[str, Any], outcome: _Outcome
 ) -> Any:
-    is_world, earlier_groups = not _c10d.is_initialized(), set(_c10d._world.pg_map)
+    is_world = not _c10d.is_initialized()
+    earlier_groups = set(_c10d._world.pg_map)
     with gloo_switch.holding_messages() as messages:
         try:
             result = attempt()

@@ -129,7 +129,8 @@ class Accumulator:
         import hora
 
         hora.init()
-        self.total, self.step = start, step
+        self.total = start
+        self.step = step
 
     def add(self):
         import hora

@@ -48,7 +48,8 @@ def training_data():
 
 
 def report(step):
-    attempt, stops = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")), sys.argv[3:]
+    attempt = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
+    stops = sys.argv[3:]
     print(f"attempt {attempt} step {step}")
     if stops[attempt : attempt + 1] == [str(step)]:
         print(f"attempt {attempt} waits as {os.getpid()}")
@@ -115,7 +116,8 @@ def train_with_lightning(folder, package, loader_class):
 
 
 def main():
-    folder, variant = Path(sys.argv[1]), sys.argv[2]
+    folder = Path(sys.argv[1])
+    variant = sys.argv[2]
     importlib.import_module(f"hora.recovery.{variant}")  # the added line
     if variant == "transformers":
         model = train_with_transformers(folder)

@@ -256,7 +256,8 @@ def test_state_restores_the_commit_of_a_callback(sgd):
         optimizer = hvd.DistributedOptimizer(sgd(1.0, momentum=0.5), backward_passes_per_step=2)
         return make_model(optimizer)
 
-    model, uninterrupted = make(), make()
+    model = make()
+    uninterrupted = make()
     state = hvd.elastic.KerasState(model, epoch=RANK, batch=0)
     state.sync()
     elastic = hvd.elastic
@@ -287,7 +288,8 @@ def test_collectives_take_horovods_arguments():
 def test_computed_gradients_are_reduced_once(sgd):
     import tensorflow as tf
 
-    weight, optimizer = tf.Variable(0.0), hvd.DistributedOptimizer(sgd(1.0), op=hvd.Sum)
+    weight = tf.Variable(0.0)
+    optimizer = hvd.DistributedOptimizer(sgd(1.0), op=hvd.Sum)
     ((gradient, _),) = optimizer.compute_gradients(lambda: weight * (1 + 2 * RANK), [weight])
     assert gradient == 4
     optimizer.apply_gradients([(gradient / 2, weight)])
@@ -490,7 +492,8 @@ def test_broadcast_updates_the_statistics_of_normalization(way):
         model.compile(hvd.DistributedOptimizer(SGDS[0](0.1)), "mse")
         return model
 
-    model, expected = make(RANK), make(0)
+    model = make(RANK)
+    expected = make(0)
     model.predict(ROWS, verbose=0)  # The compiled functions contain this rank's statistics.
     model.train_on_batch(ROWS[:1], numpy.zeros(1))
     if way == "state":

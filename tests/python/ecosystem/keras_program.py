@@ -7,7 +7,8 @@ import hora.keras as hvd
 import keras
 import numpy
 
-SAMPLES, BATCH = 32, 8
+SAMPLES = 32
+BATCH = 8
 
 
 def main(folder: str) -> None:

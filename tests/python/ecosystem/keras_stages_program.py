@@ -55,7 +55,8 @@ def count(state, stage):
         state.commit()
 
 
-found, first = [], make_state()
+found = []
+first = make_state()
 for stage in (1, 2, 3):
     state = first if stage < 3 else make_state()
     state.epoch = 0

@@ -23,7 +23,9 @@ class Network(lightning.LightningModule):
         super().__init__()
         self.backbone = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2))
         self.head = nn.Linear(8, 1)
-        self.on_step, self.lr, self.batch_size = on_step, 0.05, 4
+        self.on_step = on_step
+        self.lr = 0.05
+        self.batch_size = 4
 
     def loss(self, batch):
         return nn.functional.mse_loss(self.head(self.backbone(batch[0])), batch[1])
@@ -64,11 +66,13 @@ class EpochHooks(Network):
     def __init__(self, on_step):
         super().__init__(on_step)
         self.backbone.requires_grad_(False)
-        self.meter, self.scale = Meter(), 1.0
+        self.meter = Meter()
+        self.scale = 1.0
         self.metric = torchmetrics.MeanMetric()
 
     def on_train_epoch_start(self):
-        self.losses, self.teacher = [], copy.deepcopy(self.head).requires_grad_(False)
+        self.losses = []
+        self.teacher = copy.deepcopy(self.head).requires_grad_(False)
         self.scale *= 0.9
         self.head.bias.data += torch.rand(1)
         if self.current_epoch == 1:
@@ -217,7 +221,8 @@ def train(on_step, module=Network, callbacks=(), logger=None, ckpt_path=None):
     warnings.simplefilter("ignore")
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     rank_zero_only.rank = int(os.environ["RANK"])  # the import has preceded the fork
-    network, kinds = module(on_step), lightning.pytorch.callbacks
+    network = module(on_step)
+    kinds = lightning.pytorch.callbacks
     trainer = lightning.Trainer(
         accelerator="cpu", devices=int(os.environ["WORLD_SIZE"]), max_epochs=4,
         callbacks=[*callbacks, Marker()], logger=logger or loggers.CSVLogger("logs"),

@@ -11,7 +11,8 @@ from hora.frameworks import buckets
 from numpy.testing import assert_allclose
 from waiting import wait_until
 
-BACKEND, WIDTH = keras.backend.backend(), 512
+BACKEND = keras.backend.backend()
+WIDTH = 512
 hvd.init()
 RANK = hvd.rank()
 overlapped = []

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import torch
 
-ATTEMPT, RANK = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")), int(os.environ["RANK"])
+ATTEMPT = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
+RANK = int(os.environ["RANK"])
 
 
 def on_step(step: int) -> None:

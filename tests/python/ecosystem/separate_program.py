@@ -42,7 +42,8 @@ def run_lightning(lightning, together):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters())
 
-    model, loader = Model(), torch.utils.data.DataLoader(torch.ones(2, 1))
+    model = Model()
+    loader = torch.utils.data.DataLoader(torch.ones(2, 1))
     options = {"accelerator": "cpu", "barebones": True, "max_steps": 1}
     trainer = lightning.Trainer(devices=2 if together else "auto", **options)
     trainer.fit(model, loader)

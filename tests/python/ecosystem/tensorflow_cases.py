@@ -19,7 +19,8 @@ tf.config.threading.set_inter_op_parallelism_threads(4 if "tf_keras" in sys.modu
 hvd.init()
 RANK = hvd.rank()
 _SETS = [hvd.add_process_set([rank]) for rank in range(2)]
-OWN_SET, OTHER_SET = _SETS[RANK], _SETS[1 - RANK]
+OWN_SET = _SETS[RANK]
+OTHER_SET = _SETS[1 - RANK]
 in_both_modes = pytest.mark.parametrize("mode", [lambda f: f, tf.function], ids=["eager", "graph"])
 
 
@@ -50,7 +51,8 @@ def test_named_collectives_match_in_any_order():
 
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_unnamed_collectives_and_their_gradients_keep_their_partners(is_nested):
-    one, draw = tf.Variable(1.0), random.Random(RANK)
+    one = tf.Variable(1.0)
+    draw = random.Random(RANK)
 
     def average(value):
         return hvd.allreduce(value * one)  # TensorFlow does not order calls that read a variable.
@@ -149,7 +151,8 @@ IN_LOOPS = {
 )
 def test_gradient_through_a_loop_matches_eager_mode(loop, kind):
     collective, reference = IN_LOOPS[kind]
-    inputs, factors = tf.constant([[0.1, 0.2], [0.3, 0.5]]), tf.constant([[1.0, 2.0], [3.0, 4.0]])
+    inputs = tf.constant([[0.1, 0.2], [0.3, 0.5]])
+    factors = tf.constant([[1.0, 2.0], [3.0, 4.0]])
 
     def differentiate(function, start, factors):
         with tf.GradientTape() as tape:
@@ -186,7 +189,8 @@ def test_thread_count_does_not_grow_with_the_collectives_of_a_graph():
 
 @in_both_modes
 def test_gradient_that_is_none_on_one_rank_is_named(mode):
-    shared, branch = tf.Variable([1.0]), tf.Variable([1.0], name="branch")
+    shared = tf.Variable([1.0])
+    branch = tf.Variable([1.0], name="branch")
 
     @mode
     def gradients(**options):
@@ -254,7 +258,8 @@ def test_max_needs_a_gradient_only_if_the_loss_uses_it():
 
 @in_both_modes
 def test_indexed_slices_stay_sparse(mode):
-    table, bias = tf.Variable(tf.zeros((1000, 2))), tf.Variable(0.0)
+    table = tf.Variable(tf.zeros((1000, 2)))
+    bias = tf.Variable(0.0)
 
     @mode
     def gradients(**options):
@@ -315,7 +320,8 @@ def test_options_of_allreduce(mode):
 def test_topology_operations_are_evaluated_in_the_graph():
     @tf.function
     def topology():
-        own, other = OWN_SET.process_set_id, OTHER_SET.process_set_id
+        own = OWN_SET.process_set_id
+        other = OTHER_SET.process_set_id
         sets = [hvd.size_op(own), *map(hvd.process_set_included_op, [own, other, 99])]
         return [hvd.rank_op(), hvd.size_op(), hvd.local_rank_op(), hvd.local_size_op(), *sets]
 
@@ -447,7 +453,8 @@ def test_sync_batch_normalization_matches_the_global_batch(mode):
             loss = tf.reduce_sum(outputs * factors)
         return outputs, tape.gradient(loss, inputs)
 
-    plain, synced = tf.keras.layers.BatchNormalization(), hvd.SyncBatchNormalization()
+    plain = tf.keras.layers.BatchNormalization()
+    synced = hvd.SyncBatchNormalization()
     actual = mode(run)(synced, batch[rows], factors[rows])
     for result, expected in zip(actual, run(plain, batch, factors), strict=True):
         assert_allclose(result, expected[rows], atol=1e-5)

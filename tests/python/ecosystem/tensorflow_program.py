@@ -5,7 +5,8 @@ import numpy
 import tensorflow as tf
 
 hvd.init()
-n, own_rank = hvd.size(), hvd.rank()
+n = hvd.size()
+own_rank = hvd.rank()
 tensor = tf.range(2 * n, dtype=tf.float32) + 10.0 * own_rank
 inputs = [numpy.arange(2 * n) + 10.0 * rank for rank in range(n)]
 
@@ -68,7 +69,8 @@ def gradients():
     return [tape.gradient(loss, tensor) for loss in losses]
 
 
-mean, indices = (n + 1) / 2, numpy.arange(2 * n)
+mean = (n + 1) / 2
+indices = numpy.arange(2 * n)
 references = (
     n * mean, mean * (indices <= own_rank), mean * (own_rank == n - 1), 1 + indices // 2,
     n * (1 + indices // 2), (1 + indices) * (indices < n),

@@ -111,7 +111,8 @@ def check_discovery() -> None:
 
     class Discovery:
         def __init__(self, sizes):
-            self.sizes, self.logged = sizes, []
+            self.sizes = sizes
+            self.logged = []
 
         def find_available_hosts_and_slots(self):
             return {address: self.sizes[min(len(self.logged), len(self.sizes) - 1)]}

@@ -53,7 +53,8 @@ def check_horovod_arguments() -> None:
     import hora.spark
 
     for run_function in (hora.spark.run, hora.spark.run_elastic):
-        out, err = io.StringIO(), io.StringIO()
+        out = io.StringIO()
+        err = io.StringIO()
         values = run_function(
             report, args=["FLAVOR"], env={"FLAVOR": "7"}, stdout=out, stderr=err, nics={"lo"},
             prefix_output_with_timestamp=True, start_timeout=120,

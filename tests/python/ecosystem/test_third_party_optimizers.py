@@ -64,7 +64,8 @@ def optimizer_classes() -> dict[str, type]:
 
 
 def make_optimizer(kind: type, model: nn.Module) -> Any:
-    weights, biases = list(model.parameters())[::2], list(model.parameters())[1::2]
+    weights = list(model.parameters())[::2]
+    biases = list(model.parameters())[1::2]
     groups = [{"params": weights, "use_muon": True}, {"params": biases, "use_muon": False}]
     if kind.__name__ in NEEDS_ONE_GROUP:
         del groups[1]

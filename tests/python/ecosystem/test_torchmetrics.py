@@ -14,7 +14,8 @@ def measure() -> None:
 
     dist.init_process_group("hora")
     rank = dist.get_rank()
-    mean, seen = MeanMetric(), CatMetric()
+    mean = MeanMetric()
+    seen = CatMetric()
     for value in range(rank, 5, 2):  # 0, 2, 4 on rank 0; 1, 3 on rank 1
         mean.update(value)
         seen.update(torch.tensor(float(value)))

@@ -47,7 +47,8 @@ def test_the_final_weights_equal_those_of_an_uninterrupted_run(tmp_path, variant
     commits = [4, 10]  # between two epochs, and within one
     stops = [commit + generator.randint(1, _COMMIT_STEPS) for commit in commits]
     print(f"seed {variant!r}: kills after steps {stops}")
-    reference, folder = tmp_path / "reference", tmp_path / "job"
+    reference = tmp_path / "reference"
+    folder = tmp_path / "job"
     reference.mkdir()
     folder.mkdir()
     lines: list[str] = []

@@ -122,7 +122,8 @@ def train_with_transformers(folder, options, on_step):
         def forward(self, inputs, targets):
             return {"loss": torch.nn.functional.mse_loss(self.network(inputs), targets)}
 
-    module, options = Regression(), dict(options)
+    module = Regression()
+    options = dict(options)
     data = options.pop("data", [{"inputs": x, "targets": y} for x, y in make_data()])
     arguments = transformers.TrainingArguments(
         folder, use_cpu=True, max_steps=_STEPS, per_device_train_batch_size=4, learning_rate=0.1,
@@ -199,7 +200,8 @@ def check_skipped_training(train, folder, trainer):
             weights = train(folder, case, lambda: None)
         return weights
 
-    case, results = {"save_strategy": "no", "data": Constant()}, []
+    case = {"save_strategy": "no", "data": Constant()}
+    results = []
     if trainer == "lightning":
         case = functools.partial(DataLoader, Constant(), 4, collate_fn=to_pair)
     for targets in ([-5.0], [5.0, -5.0]):
@@ -256,12 +258,14 @@ def main(folder, trainer):
         check_sharded_trainings(folder)
         return
     importlib.import_module(f"hora.recovery.{trainer}")
-    train, cases = train_with_transformers, {
+    train = train_with_transformers
+    cases = {
         "plain": {"save_strategy": "no"},
         "own checkpoints": {"save_steps": 3, "save_total_limit": 1, "save_only_model": True},
-    }  # fmt: skip
+    }
     if trainer == "lightning":
-        train, cases = train_with_lightning, lightning_loaders()
+        train = train_with_lightning
+        cases = lightning_loaders()
     for name, case in cases.items():
         print("case:", name)
         check_resumption(train, folder, case)

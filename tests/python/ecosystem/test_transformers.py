@@ -63,7 +63,8 @@ def test_ranks_match_single_process(tmp_path):
 def test_restart_example_equals_an_uninterrupted_run(tmp_path):
     pytest.importorskip("sklearn")
     launcher = (*HORARUN[:-1], "--replace-gloo", "--max-restarts", "1", sys.executable)
-    script, result = str(EXAMPLES / "18_trainer_restarts.py"), r"2 ranks: ([\d.]+) of new digits"
+    script = str(EXAMPLES / "18_trainer_restarts.py")
+    result = r"2 ranks: ([\d.]+) of new digits"
     whole, killed = (run(launcher, script, tmp_path, *x) for x in ([], ["--kill-at", "50"]))
     assert "SIGKILL" in killed
     assert float(re.search(result, killed)[1]) == float(re.search(result, whole)[1]) >= 0.85

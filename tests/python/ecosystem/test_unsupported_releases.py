@@ -125,7 +125,8 @@ def test_older_trainer_resumes_without_a_name_of_later_releases(tmp_path):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("package", ["keras", "tensorflow", "tf_keras"])
 def test_import_fails_without_a_private_name_and_reports_an_old_release(tmp_path, package):
-    program, names = tmp_path / "program.py", identifiers(package)
+    program = tmp_path / "program.py"
+    names = identifiers(package)
     program.write_text(_KERAS_PROGRAM.format(folder=str(Path(__file__).parent), package=package))
     output = run(ALONE, str(program), tmp_path, *names)
     assert output.count(".0.0 is older than the tested releases") == 1, output

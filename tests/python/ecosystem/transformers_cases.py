@@ -56,7 +56,9 @@ class RandomStream(Stream):
 class EpochBatches:
     """A batch sampler whose order depends on ``set_epoch``, which only some releases call."""
 
-    batch_size, drop_last, epoch = 2, False, 0
+    batch_size = 2
+    drop_last = False
+    epoch = 0
 
     def set_epoch(self, epoch):
         self.epoch = epoch

@@ -184,7 +184,8 @@ def test_two_launchers_make_one_job(start, secret):
     assert [line[:4] for line in reports] == ["[0] ", "[1] ", "[2] ", "[3] "]
     for rank, line in enumerate(reports):
         fields = json.loads(line.split("report ", 1)[1])
-        assignment, env = fields["assignment"], fields["env"]
+        assignment = fields["assignment"]
+        env = fields["env"]
         assert (assignment["rank"], assignment["size"], assignment["key"]) == (rank, 4, KEY)
         assert (assignment["cross_rank"], assignment["local_rank"]) == (rank // 2, rank % 2)
         assert (assignment["store"], assignment["interfaces"]) == (f"127.0.0.1:{port}", ["lo"])
@@ -232,7 +233,8 @@ def test_root_may_grant_the_secret_to_a_group(owner, group, mode, error):
         expected = read_secret(file.name)
         os.chown(file.name, owner, group)
         os.chmod(file.name, mode)
-        groups, own_group = os.getgroups(), os.getegid()
+        groups = os.getgroups()
+        own_group = os.getegid()
         os.setgroups([61002])
         os.setegid(61001)
         os.seteuid(61001)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from hora.launch.output.terminal import _shorten
 
-RED, PLAIN = b"\x1b[38;5;197m", b"\x1b[0m"
+RED = b"\x1b[38;5;197m"
+PLAIN = b"\x1b[0m"
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,8 @@ def servers(group, tmp_path_factory):
     path.write_text("ab" * 32)
     secret = read_secret(path)
     key = bytes.fromhex(secret.key)
-    addresses, running = [], []
+    addresses = []
+    running = []
     if group.rank() == 0:
         running = [_core.ParameterServer("127.0.0.1:0", secret.job_id, key) for _ in range(3)]
         addresses = [server.address for server in running]

@@ -45,7 +45,8 @@ def allreduce(tensor: torch.Tensor, group: dist.ProcessGroup | None = None) -> N
 
 def loop(late: list[int], late_s: float = LATE_S, steps: int = STEPS, numel: int = 1) -> None:
     """Runs steps of two calls, before the first of which the ``late`` ranks pause."""
-    tensor, loss = torch.ones(numel), torch.zeros(2)  # the transport would omit large zeros
+    tensor = torch.ones(numel)  # the transport would omit large zeros
+    loss = torch.zeros(2)
     for _ in range(steps):
         if rank() in late:
             time.sleep(late_s)
@@ -66,7 +67,8 @@ def chain_of_groups() -> None:
 
 def pipeline(late: int) -> None:
     """Passes a tensor forward and backward through all ranks, of which one pauses."""
-    tensor, size = torch.zeros(1), dist.get_world_size()
+    tensor = torch.zeros(1)
+    size = dist.get_world_size()
     for _ in range(STEPS):
         for step in (1, -1):
             if 0 <= rank() - step < size:

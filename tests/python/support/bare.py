@@ -123,7 +123,8 @@ def synchronize(handle: _core.Handle) -> None:
 def parameter_client() -> _core.ParameterClient:
     """Returns a synchronous client for the job's parameter servers."""
     secret = read_secret(Path(os.environ["HORA_SECRET_FILE"]))
-    index, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    index = int(os.environ.get("RANK", "0"))
+    ranks = int(os.environ.get("WORLD_SIZE", "1"))
     return _core.ParameterClient(
         os.environ["HORA_SERVERS"].split(","), secret.job_id, bytes.fromhex(secret.key), index,
         (1, index, ranks), 0, True, 60,

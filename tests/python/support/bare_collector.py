@@ -8,7 +8,8 @@ from hora.torch.optimizer.reducer.gradient_memory import make_sender
 
 def collector_for(parameters, overlaps):
     """Returns a collector that sums in place, its sender, and the indices left to Python."""
-    records, callbacks = _core.GradientRecords(), []
+    records = _core.GradientRecords()
+    callbacks = []
     options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
     sender = make_sender(records, options)
     collector = _core.GradientCollector(records, sender, lambda _: None, *[callbacks.append] * 3)

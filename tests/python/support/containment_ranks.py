@@ -74,7 +74,8 @@ def finish_receive() -> int:
 
 def exchange_in_ring(ranks: list[int]) -> None:
     index = ranks.index(dist.get_rank())
-    to, source = ranks[(index + 1) % len(ranks)], ranks[index - 1]
+    to = ranks[(index + 1) % len(ranks)]
+    source = ranks[index - 1]
     for count in (1, 1_000_000):
         received = torch.zeros(count)
         work = dist.isend(torch.full((count,), dist.get_rank() + 1.0), to, tag=1)
@@ -145,7 +146,8 @@ def send_ahead_of_a_slow_receiver(sender: int, then: str) -> None:
     """The receiver takes longer than the timeout for all messages, but not for any one of them."""
     group, other = (dist.new_group(timeout=timedelta(seconds=1.5)) for _ in range(2))
     dist.barrier()
-    is_sender, peer = dist.get_rank() == sender, 1 - dist.get_rank()
+    is_sender = dist.get_rank() == sender
+    peer = 1 - dist.get_rank()
     for _ in range(20):
         if is_sender:
             dist.send(torch.ones(1), peer, group)

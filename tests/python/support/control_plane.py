@@ -44,7 +44,9 @@ class Kubectl:
 @contextmanager
 def control_plane(folder: Path) -> Iterator[Kubectl]:
     """Runs etcd, the API server and the controllers. The default namespace is "restricted"."""
-    token, key, config = secrets.token_hex(), folder / "accounts.key", folder / "kubeconfig"
+    token = secrets.token_hex()
+    key = folder / "accounts.key"
+    config = folder / "kubeconfig"
     (folder / "tokens").write_text(f"{token},admin,admin,system:masters\n")
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     server = {"server": "https://127.0.0.1:6443", "certificate-authority": "apiserver.crt"}

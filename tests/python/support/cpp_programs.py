@@ -24,7 +24,8 @@ def compile_program(name: str, folder: Path, *options: str, link: Sequence[str] 
     """
     if not shutil.which("c++"):
         pytest.skip("no C++ compiler")
-    source, program = manual.ROOT / f"tests/cpp_api/{name}.cc", str(folder / name)
+    source = manual.ROOT / f"tests/cpp_api/{name}.cc"
+    program = str(folder / name)
     compiler = ("ccache", "c++") if shutil.which("ccache") else ("c++",)
     warnings = ("-Wall", "-Wextra", "-Wpedantic", "-Wshadow", "-Werror")
     flags = ("-std=c++20", "-pthread", *warnings, f"-I{_PACKAGE}/include", *options)

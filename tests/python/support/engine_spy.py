@@ -74,7 +74,10 @@ class _SenderSpy(_core.GradientSender):
 
     def __init__(self, spy, records, options, *rest):
         super().__init__(records, options, *rest)
-        self._spy, self._options, self._routes, self._idle = spy, options, {}, {}
+        self._spy = spy
+        self._options = options
+        self._routes = {}
+        self._idle = {}
 
     def set_route(self, index, key, is_direct, overlap):
         super().set_route(index, key, is_direct, overlap)

@@ -15,7 +15,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset
 
-SAMPLES, INPUTS, CLASSES = 64, 4, 3
+SAMPLES = 64
+INPUTS = 4
+CLASSES = 3
 
 
 class Net(nn.Sequential):
@@ -79,7 +81,8 @@ class ExampleEnv:
         model = self.names["model"].cuda()
         self._batches = [batch.cuda() for batch in self._batches]
         images, labels = self._batches[0], self.names["targets"].cuda()
-        side, used = torch.cuda.Stream(), []
+        side = torch.cuda.Stream()
+        used = []
         with torch.cuda.stream(side):  # PyTorch requires a warm-up pass before a capture
             self.loss_of(model(images), labels).backward()
         torch.cuda.synchronize()

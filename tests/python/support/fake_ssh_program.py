@@ -12,7 +12,8 @@ log_path, version, *argv = sys.argv[1:]
 with open(log_path, "a") as log:
     print(json.dumps(argv), file=log)
 after = argv.index("--")
-host, command = argv[after + 1], " ".join(argv[after + 2 :])
+host = argv[after + 1]
+command = " ".join(argv[after + 2 :])
 errors = {
     "refused": "ssh: connect to host refused port 22: Connection refused",
     "denied": "me@denied: Permission denied (publickey).",

@@ -64,7 +64,8 @@ sys.exit(code)
 def forked_python(*modules: str) -> str:
     """Returns the path of the command. The first call starts a server that imports ``modules``."""
     folder = Path(tempfile.mkdtemp(prefix="hora-fork-"))
-    command, address = folder / "python", str(folder / "socket")
+    command = folder / "python"
+    address = str(folder / "socket")
     command.write_text(_CLIENT.format(python=sys.executable, address=address))
     command.chmod(0o700)
     env = {name: value for name, value in os.environ.items() if not name.startswith("HORA_")}
@@ -113,7 +114,8 @@ class _ForkedRank:
         from hora.launch.ranks.process_tree import die_with_parent
 
         assert command[0] == sys.executable, f"a forked horarun cannot start {command[0]}"
-        (stdout, child_stdout), (stderr, child_stderr) = os.pipe(), os.pipe()
+        stdout, child_stdout = os.pipe()
+        stderr, child_stderr = os.pipe()
         launcher = os.getpid()
         self.pid = _fork_while_threads_sleep()
         if self.pid == 0:
@@ -125,7 +127,8 @@ class _ForkedRank:
             _exit_after(lambda: _run_python(command[1:]))
         os.close(child_stdout)
         os.close(child_stderr)
-        self.stdout, self.stderr = os.fdopen(stdout, "rb"), os.fdopen(stderr, "rb")
+        self.stdout = os.fdopen(stdout, "rb")
+        self.stderr = os.fdopen(stderr, "rb")
 
 
 def _fork_while_threads_sleep() -> int:
@@ -191,9 +194,13 @@ def _run_python(argv: Sequence[str]) -> None:
         return
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     if argv[0] == "-c":
-        sys.argv, source, name = ["-c", *argv[2:]], argv[1], "<string>"
+        sys.argv = ["-c", *argv[2:]]
+        source = argv[1]
+        name = "<string>"
     else:
-        sys.argv, source, name = list(argv), Path(argv[0]).read_text(), os.path.abspath(argv[0])
+        sys.argv = list(argv)
+        source = Path(argv[0]).read_text()
+        name = os.path.abspath(argv[0])
         main.__file__ = name
     exec(compile(source, name, "exec", dont_inherit=True), vars(main))
 

@@ -15,7 +15,8 @@ import torch.distributed as dist
 from torch.distributed import monitored_barrier
 from torch.distributed.device_mesh import init_device_mesh
 
-FOLDER, RANK = Path(sys.argv[1]), int(os.environ["RANK"])
+FOLDER = Path(sys.argv[1])
+RANK = int(os.environ["RANK"])
 TIMEOUT = timedelta(seconds=120)
 observed = {}
 

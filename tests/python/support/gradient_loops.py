@@ -53,7 +53,8 @@ def generate(seed):
         )
         for _ in range(rng.randint(1, 4))
     ]
-    actions, step = [], 0
+    actions = []
+    step = 0
     for name, argument in plain_actions:
         actions.append((name, argument))
         step += name in ENDINGS
@@ -77,7 +78,9 @@ class Accessing(Distributed):
     """Runs the actions, and records all that the script can observe."""
 
     def __init__(self, options):
-        self.observations, self.aliases, self.shares_memory = [], [], False
+        self.observations = []
+        self.aliases = []
+        self.shares_memory = False
         super().__init__(hvd, options)
 
     def make_layers(self, generator):
@@ -181,7 +184,8 @@ def run(seed, overlap_by_rank):
     """Runs a loop, and continues it after errors."""
     torch.set_warn_always(True)  # otherwise only the first run gets some of PyTorch's warnings
     options, actions = generate(seed)
-    before, has_raised = hvd.metrics()["submitted_bytes"], False
+    before = hvd.metrics()["submitted_bytes"]
+    has_raised = False
     loop = Accessing(options | {"overlap": overlap_by_rank[hvd.rank()]})
     with warnings.catch_warnings(record=True) as caught, redirect_stderr(io.StringIO()):
         warnings.simplefilter("always")

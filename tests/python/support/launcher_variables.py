@@ -7,8 +7,11 @@ from collections.abc import Mapping, Sequence
 
 def expected_variables(rank: int, hosts: Sequence[str], horovod: bool = False) -> dict[str, str]:
     """Returns the numbers of ``rank``, where ``hosts`` has the host of every rank."""
-    host, size, names = hosts[rank], len(hosts), list(dict.fromkeys(hosts))
-    local_rank, local_size = hosts[:rank].count(host), hosts.count(host)
+    host = hosts[rank]
+    size = len(hosts)
+    names = list(dict.fromkeys(hosts))
+    local_rank = hosts[:rank].count(host)
+    local_size = hosts.count(host)
     cross = [name for name in names if hosts.count(name) > local_rank]
     values = {
         "RANK": rank, "WORLD_SIZE": size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": local_size,

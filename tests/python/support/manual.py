@@ -58,7 +58,8 @@ class Block:
 
 
 def _read(path: Path) -> list[Block]:
-    page, found = str(path.relative_to(ROOT)), []
+    page = str(path.relative_to(ROOT))
+    found = []
     for token in MarkdownIt().parse(path.read_text()):
         if token.type in ("fence", "code_block"):  # a code_block is indented and has no language
             assert token.map

@@ -45,8 +45,10 @@ def uneven_blocks(rank: int, size: int, count: int) -> tuple[list[torch.Tensor],
 def check_torch_collectives(count: int) -> None:
     """Checks each collective with ``count`` elements per pair of ranks."""
     rank, size = dist.get_rank(), dist.get_world_size()
-    root, whole = size - 3, count * size
-    summed, parts = total(size, whole), [values(peer, count) for peer in range(size)]
+    root = size - 3
+    whole = count * size
+    summed = total(size, whole)
+    parts = [values(peer, count) for peer in range(size)]
 
     dist.all_reduce(tensor := values(rank, whole + 1))
     check("all_reduce", tensor, total(size, whole + 1))
@@ -97,8 +99,10 @@ def check_subgroup_and_asynchronous_calls() -> None:
 def check_array_collectives(count: int) -> None:
     """Checks each collective of the NumPy API with about ``count`` elements per pair of ranks."""
     rank, size = hora.rank(), hora.size()
-    root, whole = size - 3, count * size
-    own, summed = values(rank, whole).numpy(), total(size, whole)
+    root = size - 3
+    whole = count * size
+    own = values(rank, whole).numpy()
+    summed = total(size, whole)
     check("allreduce", hora.allreduce(own, op=hora.Sum), summed)
     odd = torch.full((count,), 2 * rank + 1)  # the mean of the first n odd numbers is n
     check(
@@ -193,7 +197,8 @@ def bytes_sent_by_address() -> Counter[str]:
     )
     sent: Counter[str] = Counter()
     for line in listing.splitlines():
-        addresses, count = re.findall(r"10\.77\.0\.\d+", line), re.search(r"bytes_sent:(\d+)", line)
+        addresses = re.findall(r"10\.77\.0\.\d+", line)
+        count = re.search(r"bytes_sent:(\d+)", line)
         if len(set(addresses)) == 2 and count:
             sent[addresses[1]] += int(count[1])
     return sent
@@ -212,7 +217,8 @@ def check_many_groups_with_few_descriptors() -> None:
 
 
 def check_that_an_abort_fails_only_its_group() -> None:
-    aborted, other = dist.new_group(), dist.new_group()
+    aborted = dist.new_group()
+    other = dist.new_group()
     if dist.get_rank() == 3:
         aborted.abort()
     else:

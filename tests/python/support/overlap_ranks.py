@@ -9,7 +9,8 @@ import hora.torch as hvd
 import torch
 from torch import nn
 
-NUMEL, STEPS = 4096, 3
+NUMEL = 4096
+STEPS = 3
 KINDS = {
     "plain": lambda: {},
     "groups": lambda: {"groups": 2},
@@ -152,7 +153,8 @@ def clip_unseen(kind, how, first_step=0):
 def log_gradients(logged_steps, steps):
     """Returns rank 0's logged norms, and the gradients submitted in each pass and each step."""
     parameters, optimizer = _make("plain")
-    norms, counts = [], []
+    norms = []
+    counts = []
     for step in range(steps):
         optimizer.zero_grad()
         in_backward = _count_submitted(_loss(parameters).backward)

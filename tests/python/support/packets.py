@@ -56,7 +56,8 @@ class Recorder:
     def add(self, frame: bytes) -> None:
         if len(frame) < 54 or frame[12:14] != b"\x08\x00" or frame[23] != socket.IPPROTO_TCP:
             return
-        ip, total = 14, struct.unpack_from("!H", frame, 16)[0]
+        ip = 14
+        total = struct.unpack_from("!H", frame, 16)[0]
         tcp = ip + (frame[ip] & 15) * 4
         ports = struct.unpack_from("!HH", frame, tcp)
         sequence = struct.unpack_from("!I", frame, tcp + 4)[0]

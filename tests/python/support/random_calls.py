@@ -47,7 +47,9 @@ class Call:
     """One rank's part of one call on one backend."""
 
     def __init__(self, seed, group, *, is_reference):
-        self.group, self.rank, self.size = group, group.rank(), group.size()
+        self.group = group
+        self.rank = group.rank()
+        self.size = group.size()
         self.is_reference = is_reference
         self.shared = random.Random(seed)
         self.local = random.Random(f"{seed} {self.rank}")
@@ -148,7 +150,8 @@ def all_reduce(call):
 def all_reduce_sparse(call):
     call.draw_dtype((torch.float32, torch.float64, torch.int64))
     shape = tuple(call.shared.randint(1, 5) for _ in range(call.shared.randint(1, 3)))
-    sparse_dims, entries = call.shared.randint(1, len(shape)), call.local.randint(0, 4)
+    sparse_dims = call.shared.randint(1, len(shape))
+    entries = call.local.randint(0, 4)
     indices = [[call.local.randrange(dim) for _ in range(entries)] for dim in shape[:sparse_dims]]
     values = call.values((entries, *shape[sparse_dims:]))
     tensor = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True)
@@ -159,22 +162,26 @@ def all_reduce_sparse(call):
 
 @operation
 def reduce(call):
-    op, (root, dst) = call.draw_op(REAL), call.draw_root()
+    op = call.draw_op(REAL)
+    root, dst = call.draw_root()
     tensor = call.input(call.draw_shape(), is_compared=call.rank == root)  # Gloo overwrites others
     return [dist.reduce(tensor, dst, op, **call.options)]
 
 
 @operation
 def reduce_scatter(call):
-    op, shape = call.draw_op(REAL), call.draw_shape()
+    op = call.draw_op(REAL)
+    shape = call.draw_shape()
     inputs = [call.input(shape) for _ in range(call.size)]
     return [dist.reduce_scatter(call.output(shape), inputs, op, **call.options)]
 
 
 @operation
 def reduce_scatter_tensor(call):
-    op, shape = call.draw_op(REAL), call.draw_shape(1)
-    output, tensor = call.output(shape), call.input(stacked(shape, call.size))
+    op = call.draw_op(REAL)
+    shape = call.draw_shape(1)
+    output = call.output(shape)
+    tensor = call.input(stacked(shape, call.size))
     return [dist.reduce_scatter_tensor(output, tensor, op, **call.options)]
 
 
@@ -200,7 +207,8 @@ def all_gather(call):
 def all_gather_into_tensor(call):
     call.draw_dtype()
     shape = call.draw_shape(1)
-    output, tensor = call.output(stacked(shape, call.size)), call.input(shape)
+    output = call.output(stacked(shape, call.size))
+    tensor = call.input(shape)
     if call.local.random() < 0.25 and not call.is_reference:  # as FSDP does
         call.notes.append("in place")
         tensor = output.detach().narrow(0, call.rank * shape[0], shape[0]).copy_(tensor.detach())
@@ -210,7 +218,8 @@ def all_gather_into_tensor(call):
 @operation
 def gather(call):
     call.draw_dtype(REAL)
-    shape, (root, dst) = call.draw_shape(), call.draw_root()
+    shape = call.draw_shape()
+    root, dst = call.draw_root()
     outputs = [call.output(shape) for _ in range(call.size)] if call.rank == root else None
     return [dist.gather(call.input(shape), outputs, dst, **call.options)]
 
@@ -218,7 +227,8 @@ def gather(call):
 @operation
 def scatter(call):
     call.draw_dtype()
-    shape, (root, src) = call.draw_shape(), call.draw_root()
+    shape = call.draw_shape()
+    root, src = call.draw_root()
     inputs = [call.input(shape) for _ in range(call.size)] if call.rank == root else None
     return [dist.scatter(call.output(shape), inputs, src, **call.options)]
 
@@ -249,7 +259,8 @@ def all_to_all_single(call):
         shape = stacked(call.draw_shape(1), call.size)
         return [dist.all_to_all_single(call.output(shape), call.input(shape), **call.options)]
     row, received, sent = _draw_splits(call)
-    output, tensor = call.output((sum(received), *row)), call.input((sum(sent), *row))
+    output = call.output((sum(received), *row))
+    tensor = call.input((sum(sent), *row))
     return [dist.all_to_all_single(output, tensor, received, sent, **call.options)]
 
 
@@ -262,7 +273,8 @@ def barrier(call):
 
 @operation
 def objects(call):
-    kind, (root, src) = call.shared.choice(("all_gather", "broadcast", "scatter")), call.draw_root()
+    kind = call.shared.choice(("all_gather", "broadcast", "scatter"))
+    root, src = call.draw_root()
     values = [{rank: "x" * call.local.randrange(300)} for rank in range(call.size)]
     call.notes.append(kind)
     call.results.append(values)
@@ -313,12 +325,12 @@ def allgather_coalesced(call):
 
 @operation
 def functional_collective(call):
-    op, group, size = call.draw_reduction(REAL).lower(), call.group, call.size
-    shapes, (root, _), (row, received, sent) = (
-        _draw_shapes(call),
-        call.draw_root(),
-        _draw_splits(call),
-    )
+    op = call.draw_reduction(REAL).lower()
+    group = call.group
+    size = call.size
+    shapes = _draw_shapes(call)
+    root, _ = call.draw_root()
+    row, received, sent = _draw_splits(call)
 
     def inputs(count=1):
         tensors = [call.input(stacked(shape, count)).detach() for shape in shapes]
@@ -355,7 +367,8 @@ def functional_collective(call):
 def _draw_message(call):
     """Returns the sender, the receiver, and this rank's tensor if it is one of the two."""
     call.draw_dtype()
-    (sender, receiver), shape = call.shared.sample(range(call.size), 2), call.draw_shape()
+    sender, receiver = call.shared.sample(range(call.size), 2)
+    shape = call.draw_shape()
     call.notes.append(f"{sender} to {receiver}")
     if call.rank == receiver:
         return sender, receiver, call.output(call.maybe_flattened(shape))
@@ -383,7 +396,8 @@ def isend_and_irecv(call):
     """Each rank starts its sends and receives with different tags in its own order."""
     operations = []
     for _ in range(call.shared.randint(1, 4) if call.size > 1 else 0):
-        (sender, receiver, tensor), tag = _draw_message(call), call.shared.randrange(3)
+        sender, receiver, tensor = _draw_message(call)
+        tag = call.shared.randrange(3)
         if tensor is not None:
             start, peer = (dist.isend, receiver) if call.rank == sender else (dist.irecv, sender)
             operations.append(dist.P2POp(start, tensor, None, call.group, tag, peer))

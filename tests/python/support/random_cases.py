@@ -56,7 +56,8 @@ def operations(draw: st.DrawFn, size: int, sets: list[list[int]]) -> Case:
         if "bool" in names:
             case["op"] = "Sum"
         factors = st.sampled_from([1.0, 1.0, 0.5, 2.0, -3.0])
-        case["prescale"], case["postscale"] = draw(factors), draw(factors)
+        case["prescale"] = draw(factors)
+        case["postscale"] = draw(factors)
     if kind in ("allgather", "grouped_allgather"):
         case["own_rows"] = draw(
             st.lists(st.integers(0, 5), min_size=members, max_size=members)
@@ -118,7 +119,9 @@ class RankOperation:
     """One rank's side of an operation: starts it, waits for it, and checks the result."""
 
     def __init__(self, hvd: Any, sets: dict[tuple[int, ...], Any], case: Case, name: str) -> None:
-        self.hvd, self.case, self.name = hvd, case, name
+        self.hvd = hvd
+        self.case = case
+        self.name = name
         self.ranks = case["ranks"]
         self.index = self.ranks.index(hvd.rank())
         self.set = sets[tuple(self.ranks)]
@@ -140,7 +143,9 @@ class RankOperation:
         return spec["rows"] + own[index] if own else spec["rows"]
 
     def start(self) -> None:
-        hvd, case, kind = self.hvd, self.case, self.case["kind"]
+        hvd = self.hvd
+        case = self.case
+        kind = self.case["kind"]
         options: dict[str, Any] = {"name": self.name, "process_set": self.set}
         if kind in REDUCTIONS:
             options |= {"op": getattr(hvd, case["op"]), "prescale_factor": case["prescale"],
@@ -171,7 +176,8 @@ class RankOperation:
                 self._compare(self.inputs[number], by_rank[self.index], number)  # untouched
 
     def _expected(self, by_rank: list[torch.Tensor]) -> torch.Tensor:
-        case, kind = self.case, self.case["kind"]
+        case = self.case
+        kind = self.case["kind"]
         if kind in REDUCTIONS:
             whole = reference.reduce(by_rank, case["op"], case["prescale"], case["postscale"])
             if kind.endswith("reducescatter"):

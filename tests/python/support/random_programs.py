@@ -55,8 +55,10 @@ _WAYS_TO_WAIT = (
 
 def run_program(seed, groups, *, is_reference):
     """Runs a program. Returns this rank's description and results for each call."""
-    shared, local = random.Random(seed), random.Random(f"{seed} {dist.get_rank()}")
-    pending, finished = [], {}
+    shared = random.Random(seed)
+    local = random.Random(f"{seed} {dist.get_rank()}")
+    pending = []
+    finished = {}
 
     def finish_one():
         step, description, call, works = pending.pop(local.randrange(len(pending)))

@@ -72,7 +72,8 @@ class SlurmOnHosts(ExitStack):
     def __init__(self, hosts: SeparateHosts, folder: Path) -> None:
         """``folder`` is the folder of ``hosts``."""
         super().__init__()
-        self._hosts, self._folder = hosts, folder
+        self._hosts = hosts
+        self._folder = folder
         self.environment = {"SLURM_CONF": str(folder / "slurm.conf")}
 
     def __enter__(self) -> SlurmOnHosts:
@@ -84,7 +85,8 @@ class SlurmOnHosts(ExitStack):
         return self
 
     def _start(self) -> None:
-        hosts, key = self._hosts, self._folder / "munge.key"
+        hosts = self._hosts
+        key = self._folder / "munge.key"
         key.touch(0o600)
         key.write_bytes(os.urandom(1024))
         Path(self.environment["SLURM_CONF"]).write_text(

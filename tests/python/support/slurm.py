@@ -44,7 +44,8 @@ class Slurm:
 
     def __init__(self, folder: Path, proctrack: str = "pgid", settings: str = "") -> None:
         """``proctrack`` selects how Slurm finds a job's processes. ``settings`` ends slurm.conf."""
-        self._proctrack, self._settings = proctrack, settings
+        self._proctrack = proctrack
+        self._settings = settings
         self._folder = folder / "slurm"
         self._stack = ExitStack()
 
@@ -110,7 +111,8 @@ class Slurm:
         self._wait_for("two idle nodes", self._is_idle)
 
     def _write_configuration(self) -> None:
-        folder, host = self._folder, socket.gethostname().partition(".")[0]
+        folder = self._folder
+        host = socket.gethostname().partition(".")[0]
         ports = range(6817, 6821)
         (folder / "slurm.conf").write_text(
             f"ClusterName=hora\nSlurmctldHost={host}(127.0.0.1)\n"

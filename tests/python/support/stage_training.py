@@ -21,7 +21,8 @@ from hora.recovery.script_position import position_of
 from hora.recovery.training_call import TrainingCall
 
 STEPS = 4
-ATTEMPT, RANK = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), int(os.environ["RANK"])
+ATTEMPT = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+RANK = int(os.environ["RANK"])
 WORDS = [*sys.argv[1:], "", ""][ATTEMPT].split()
 
 
@@ -34,7 +35,9 @@ def train(fold):
     model = torch.nn.Linear(1, 1, bias="random" in WORDS)
     model.weight.data.zero_()
     model.register_buffer("constant", torch.tensor(ATTEMPT * ("loaded" in WORDS)))
-    data, rate, start = [float(fold + 1)] * 3, 2 if "rate" in WORDS else 1, 0
+    data = [float(fold + 1)] * 3
+    rate = 2 if "rate" in WORDS else 1
+    start = 0
     call = TrainingCall({"rate": str(rate)}, position_of(None), model)
     call.data = data_digest([data])
     if call.checkpoint:

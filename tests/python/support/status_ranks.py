@@ -72,7 +72,8 @@ def hold_gil_and_allreduce(holder, fifo):
 
 def deadlock():
     """Each of three ranks waits in another pair."""
-    rank, name = _state["rank"], list(PAIRS)[_state["rank"]]
+    rank = _state["rank"]
+    name = list(PAIRS)[_state["rank"]]
     if _state["is_horovod"]:
         sets = [hvd.add_process_set(pair) for pair in PAIRS.values()]
         hvd.allreduce(torch.ones(1), name=name, process_set=sets[rank])

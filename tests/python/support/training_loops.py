@@ -102,12 +102,16 @@ class OneProcess:
     """Runs the actions without hora, on the data of all ranks."""
 
     def __init__(self, hvd, options):
-        self.hvd, self.options, self.ranks = hvd, options, range(hvd.size())
+        self.hvd = hvd
+        self.options = options
+        self.ranks = range(hvd.size())
         self.layers = self.make_layers(seeded(0))
         self.parameters = [parameter for layer in self.layers for parameter in layer]
         self.scaler = torch.amp.GradScaler("cpu", 16.0, enabled=options["is_scaled"])
         self.scaler.scale(torch.zeros(1))
-        self.time, self.overflows, self.is_unscaled = 0, False, False
+        self.time = 0
+        self.overflows = False
+        self.is_unscaled = False
         self.optimizers = []
         self.second_optimizer(None)
         self.critic = [nn.Parameter(torch.randn(5, generator=seeded(index))) for index in (1, 2)]

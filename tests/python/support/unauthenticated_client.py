@@ -80,7 +80,8 @@ class UnauthenticatedClient:
 
     def client_hellos(self, target: Target) -> None:
         """Sends a TLS ClientHello."""
-        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
         context = ssl.create_default_context()
         session = context.wrap_bio(incoming, outgoing, server_hostname="job")
         with contextlib.suppress(ssl.SSLWantReadError):

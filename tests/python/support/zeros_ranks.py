@@ -8,7 +8,9 @@ import torch.distributed as dist
 
 from benchmarks.cluster.network import sent_bytes
 
-ROWS, WIDTH, USED_ROWS = 5000, 384, 50
+ROWS = 5000
+WIDTH = 384
+USED_ROWS = 50
 
 
 def tokens_of(rank):

@@ -41,7 +41,8 @@ def read_log(path: Path) -> list[Sample]:
     first = 0  # Index of the first column. A spreadsheet may have inserted columns before it.
     for number, row in enumerate(_rows(read_text(path)), 1):
         if row[-len(_COLUMNS) :] == _COLUMNS:  # Each run appends its own header.
-            samples, first = [], len(row) - len(_COLUMNS)
+            samples = []
+            first = len(row) - len(_COLUMNS)
         elif samples is not None and len(row) == first + len(_COLUMNS):
             try:
                 samples.append(_sample(row[first:]))
@@ -116,7 +117,8 @@ def plot(samples: Sequence[Sample], target: Path) -> None:
 
 
 def _best_so_far(samples: Sequence[Sample]) -> list[float]:
-    best, line = 0.0, []
+    best = 0.0
+    line = []
     for sample in samples:
         if sample.phase != "warmup":
             best = max(best, sample.relative_speed)

@@ -26,7 +26,9 @@ class BenchCase:
     """One library's in-place or out-of-place call, and its measurements."""
 
     def __init__(self, library: Library, collective: Collective, in_place: bool) -> None:
-        self._library, self._collective, self._in_place = library, collective, in_place
+        self._library = library
+        self._collective = collective
+        self._in_place = in_place
         self._source = collective.source(hvd.rank(), hvd.size())
         self._target = collective.target(hvd.size())
         if in_place:

@@ -66,7 +66,8 @@ def check_core() -> Finding:
 
 def _check_torch_operators() -> Finding:
     """Checks the custom operators that let ``torch.compile`` trace through collectives."""
-    key, part = "torch_operators", "torch operators"
+    key = "torch_operators"
+    part = "torch operators"
     if (plugins.core_folder() / "_torch_ops.so").exists():
         return Finding(key, part, "ok", "built")
     version = package_version("torch")
@@ -102,7 +103,8 @@ def check_torch() -> Finding:
     if version is None:
         advice = "pip install torch"
         return Finding("torch", "torch", "warning", "not installed; hora.torch needs it", advice)
-    release, tested = release_of(version), tested_releases()
+    release = release_of(version)
+    tested = tested_releases()
     if release < OLDEST:
         detail = (
             f"{version}; the torch.distributed backend and the fast path for tensors need "

@@ -31,7 +31,8 @@ _BACKENDS = {
 
 def check_cuda_plugin() -> Finding:
     """Checks whether hora was built with its CUDA plugin."""
-    key, part = "plugin_cuda", "CUDA plugin"
+    key = "plugin_cuda"
+    part = "CUDA plugin"
     if has_cuda_plugin():
         return Finding(key, part, "ok", str(plugin_folder() / CUDA_FILE))
     return Finding(key, part, "absent", missing_plugin_reason(), BUILD_WITH_CUDA)
@@ -39,7 +40,8 @@ def check_cuda_plugin() -> Finding:
 
 def gpu_findings(environ: Mapping[str, str]) -> list[Finding]:
     """Checks GPU support. No finding is "failed", because ranks also run without GPUs."""
-    info, driver = probe_gpus(runs_kernel=True), driver_version()
+    info = probe_gpus(runs_kernel=True)
+    driver = driver_version()
     has_driver = driver is not None  # Missing support is a warning only on a host with a GPU.
     return [
         _check_driver(driver),
@@ -110,7 +112,8 @@ def _check_devices(info: GpuInfo, has_driver: bool) -> list[Finding]:
 
 def _check_torch(info: GpuInfo, has_driver: bool) -> Finding:
     """Checks that the driver supports PyTorch's CUDA version, which may differ from hora's."""
-    key, part = "torch_cuda", "PyTorch's CUDA"
+    key = "torch_cuda"
+    part = "PyTorch's CUDA"
     version = torch_cuda_version()
     if version is None:
         return Finding(key, part, "absent", "PyTorch is not installed", "pip install torch")
@@ -119,7 +122,8 @@ def _check_torch(info: GpuInfo, has_driver: bool) -> Finding:
         if has_driver or info.gpus:
             return Finding(key, part, "warning", detail, "install a PyTorch build for CUDA")
         return Finding(key, part, "absent", detail)
-    major, versions = int(version.partition(".")[0]), _versions(info)
+    major = int(version.partition(".")[0])
+    versions = _versions(info)
     supported = versions[1] if versions else (0, 0)
     if 0 < supported[0] < major:
         detail = f"{version}, but the driver supports only CUDA {supported[0]}.{supported[1]}"
@@ -129,7 +133,8 @@ def _check_torch(info: GpuInfo, has_driver: bool) -> Finding:
 
 
 def _check_nccl(info: GpuInfo, has_driver: bool) -> Finding:
-    key, part = "nccl", "NCCL"
+    key = "nccl"
+    part = "NCCL"
     if info.nccl_version >= _OLDEST_NCCL:
         detail = f"{nccl_text(info.nccl_version)} ({info.nccl_path})"
         return Finding(key, part, "ok", detail)
@@ -151,7 +156,8 @@ def _check_nccl(info: GpuInfo, has_driver: bool) -> Finding:
 
 def _check_backend(environ: Mapping[str, str], info: GpuInfo) -> Finding:
     """Describes HORA_GPU_BACKEND. ``setting_findings`` validates the value."""
-    key, part = "gpu_backend", "GPU backend"
+    key = "gpu_backend"
+    part = "GPU backend"
     backend = environ.get("HORA_GPU_BACKEND") or get_value("HORA_GPU_BACKEND", environ)
     detail = f"{backend}: {_BACKENDS.get(backend, 'not one of ' + ', '.join(_BACKENDS))}"
     if not info.gpus:

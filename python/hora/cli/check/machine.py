@@ -47,14 +47,16 @@ def network_findings(environ: Mapping[str, str]) -> tuple[Finding, list[dict[str
 
     Each interface has ``name``, ``address``, ``prefix_length``, ``is_up`` and ``is_chosen``.
     """
-    key, part = "network", "network"
+    key = "network"
+    part = "network"
     try:
         core: Any = importlib.import_module("hora._core")
         listed = core.network_interfaces()
     except (ImportError, RuntimeError) as error:
         return Finding(key, part, "absent", f"cannot list the interfaces: {error}"), []
     configured = configured_interfaces(environ)
-    chosen, failure = "", ""
+    chosen = ""
+    failure = ""
     try:
         chosen = choose_address(configured, DEFAULT_ROUTE_TARGET)
     except HoraError as error:
@@ -115,7 +117,8 @@ def _check_memory() -> Finding:
 
 def _check_memfd() -> Finding:
     """Checks that anonymous shared memory, which all ranks use, can be allocated."""
-    key, part = "memfd", "shared memory"
+    key = "memfd"
+    part = "shared memory"
     try:
         fd = os.memfd_create("hora-check", os.MFD_CLOEXEC)
         try:
@@ -129,7 +132,8 @@ def _check_memfd() -> Finding:
 
 
 def _check_overcommit() -> Finding:
-    key, part = "overcommit", "overcommit"
+    key = "overcommit"
+    part = "overcommit"
     policy = read_kernel_file("/proc/sys/vm/overcommit_memory").strip() or "unknown"
     if policy == _STRICT_OVERCOMMIT:
         detail = "strict (2): shared segments count in full as soon as they are created"
@@ -140,7 +144,8 @@ def _check_overcommit() -> Finding:
 
 def _check_dev_shm() -> Finding:
     """Checks /dev/shm, which DataLoader workers and MPI use."""
-    key, part = "dev_shm", "/dev/shm"
+    key = "dev_shm"
+    part = "/dev/shm"
     use = "DataLoader workers and MPI need it, hora does not"
     try:
         total, _, free = shutil.disk_usage("/dev/shm")
@@ -154,7 +159,8 @@ def _check_dev_shm() -> Finding:
 
 def _check_sockets() -> Finding:
     """Checks abstract Unix sockets, which the ranks of a host use for their rendezvous."""
-    key, part = "local_sockets", "local sockets"
+    key = "local_sockets"
+    part = "local sockets"
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             probe.bind(f"\0hora-check-{os.getpid()}")
@@ -166,7 +172,8 @@ def _check_sockets() -> Finding:
 
 def _check_open_files() -> Finding:
     """Checks the limit on open files. The launcher needs six descriptors per rank."""
-    key, part = "nofile", "open files"
+    key = "nofile"
+    part = "open files"
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     detail = f"soft limit {_limit(soft)}, hard limit {_limit(hard)}"
     if hard != resource.RLIM_INFINITY and hard < 256:

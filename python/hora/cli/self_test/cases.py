@@ -139,7 +139,8 @@ def _root(case: Case, size: int) -> int:
 
 def _reduced(case: Case, size: int) -> torch.Tensor:
     wide = torch.float32 if case.dtype in _NARROW else case.dtype
-    total, combine = case.source(0, size).to(wide), _OPERATORS.get(case.reduction, torch.add)
+    total = case.source(0, size).to(wide)
+    combine = _OPERATORS.get(case.reduction, torch.add)
     for rank in range(1, size):
         combine(total, case.source(rank, size).to(wide), out=total)
     if case.reduction == "average":

@@ -6,16 +6,23 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-INSTALLATION, START, FAILURE_DETECTION, SPEED = "installation", "start", "a dying rank", "speed"
+INSTALLATION = "installation"
+START = "start"
+FAILURE_DETECTION = "a dying rank"
+SPEED = "speed"
 # In the order in which worker.py runs them.
 WORK = (
     "allreduce", "grouped allreduce", "allgather", "broadcast", "alltoall", "reducescatter",
     "process sets", "join", "optimizer",
 )  # fmt: skip
-SIDE_STREAMS, TORCH_NCCL = "side streams", "PyTorch's NCCL"
-MIXED_PRECISION, LATE_RANK = "mixed precision", "a late rank"
+SIDE_STREAMS = "side streams"
+TORCH_NCCL = "PyTorch's NCCL"
+MIXED_PRECISION = "mixed precision"
+LATE_RANK = "a late rank"
 GPU_WORK = (*WORK, SIDE_STREAMS, MIXED_PRECISION, TORCH_NCCL)
-PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
+PASSED = "passed"
+FAILED = "failed"
+SKIPPED = "skipped"
 _DETECTION_LIMIT_S = 1.0
 _GPU_DETECTION_LIMIT_S = 5.0  # Interrupting a blocked NCCL call takes a second.
 # Secondary failures, caused by an error on another rank.
@@ -76,7 +83,8 @@ class Report:
 
     def handle(self, message: Mapping[str, Any]) -> None:
         """Records a message from a rank."""
-        kind, rank = message["kind"], int(message["rank"])
+        kind = message["kind"]
+        rank = int(message["rank"])
         if kind == "hello":
             self._started_ranks.add(rank)
             self.size = int(message["size"])
@@ -136,7 +144,8 @@ class Report:
 
     def end_failure_test(self, reason: str) -> None:
         """Ends the second job: passes if all survivors named the killed rank in time."""
-        failures, victim = [], self.size - 1
+        failures = []
+        victim = self.size - 1
         for rank in range(victim):
             if rank not in self._survivors:
                 failures.append(f"rank {rank} reported nothing")
@@ -161,7 +170,8 @@ class Report:
     def _decide(self, part: str, results: _PartResults) -> None:
         if len(results.checks) < self.size:
             return
-        checks, wrong = sum(results.checks.values()), sum(results.wrong.values())
+        checks = sum(results.checks.values())
+        wrong = sum(results.wrong.values())
         if wrong:
             details = "; ".join(results.texts[:_MAX_ERRORS_SHOWN])
             self.add(part, FAILED, f"{wrong} of {checks} checks: {details}")

@@ -100,7 +100,8 @@ def check_collectives(seconds: float, device: torch.device) -> None:
     dtypes: dict[str, set[torch.dtype]] = {part: set() for part in PARTS}
     # NCCL starts at the first call, which must not use up the time.
     hvd.allreduce(torch.ones(1, device=device), name="self_test.first")
-    clock, last_progress = Clock(seconds), 0.0
+    clock = Clock(seconds)
+    last_progress = 0.0
     for case in itertools.chain.from_iterable(map(cases, itertools.count())):
         if time.monotonic() - last_progress > 0.1:  # At most ten updates per second.
             last_progress = time.monotonic()
@@ -280,9 +281,13 @@ def check_failure_detection(device: torch.device) -> None:
             hvd.allreduce_(tensor, name="self_test.death", op=hvd.Max)
             last = time.monotonic()
     except hvd.PeerFailedError as error:
-        seconds, text, failed_ranks = time.monotonic() - last, str(error), error.ranks
+        seconds = time.monotonic() - last
+        text = str(error)
+        failed_ranks = error.ranks
     else:
-        seconds, text, failed_ranks = last - begin, "", ()
+        seconds = last - begin
+        text = ""
+        failed_ranks = ()
     send(kind="survivor", victim=victim, seconds=seconds, text=text, failed_ranks=failed_ranks)
 
 

@@ -22,7 +22,9 @@ _MAX_STACKS = 6
 _INNER_FRAMES = 6
 _OWN_FRAMES = 3  # at each end of the user's code
 _MAX_FRAMES = _INNER_FRAMES + 2 * _OWN_FRAMES
-_MAX_RANKS_COLUMN, _MAX_HOST_COLUMN, _MIN_LAST_COLUMN = 20, 24, 20
+_MAX_RANKS_COLUMN = 20
+_MAX_HOST_COLUMN = 24
+_MIN_LAST_COLUMN = 20
 _HEADINGS = ("rank", "host", "compute", "wait", "transfer", "age", "operation")
 
 
@@ -54,7 +56,8 @@ def render(snapshot: Snapshot, width: int, *, with_stacks: bool, shows_all: bool
 
 
 def _title(snapshot: Snapshot) -> str:
-    size, hosts = len(snapshot.ranks), len({each.host for each in snapshot.ranks})
+    size = len(snapshot.ranks)
+    hosts = len({each.host for each in snapshot.ranks})
     parts = [f"Job {snapshot.job}: {_count(size, 'rank')}"]
     if all(each.host for each in snapshot.ranks):
         parts[0] += f" on {_count(hosts, 'host')}"

@@ -49,7 +49,8 @@ def snapshot_of_start(job: Job, report: RendezvousReport | None) -> Snapshot:
     ranks |= {each.rank: each for each in local}
     conclusion = [describe_rendezvous(report)] if report else []
     if stopped := [each.rank for each in local if each.state == "stopped"]:
-        subject, predicate = ranks_text(stopped).capitalize(), ABSENCES["stopped"][len(stopped) > 1]
+        subject = ranks_text(stopped).capitalize()
+        predicate = ABSENCES["stopped"][len(stopped) > 1]
         conclusion.append(f"{subject} on {socket.gethostname()} {predicate}, in the rendezvous.")
     return replace(
         take_snapshot(job.id, job.command(), [RankReport(0, "unresponsive", 0, "", None)], 0),

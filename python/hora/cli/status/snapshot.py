@@ -179,7 +179,8 @@ def _absences(entries: Sequence[RankReport]) -> list[str]:
 def _status_of(entry: RankReport) -> RankStatus:
     if entry.report is None:
         return RankStatus(entry.rank, entry.host, entry.pid, entry.state)
-    report, is_held = entry.report, holds_gil(entry.stack)
+    report = entry.report
+    is_held = holds_gil(entry.stack)
     frames = [line.strip() for line in entry.stack.splitlines()[is_held:]]
     return RankStatus(
         entry.rank,
@@ -197,7 +198,9 @@ def _current_operation(report: Report) -> Operation | None:
     if (awaited := awaited_operation(report)) is None:
         return None
     pending, group = awaited
-    name, kind = pending["name"], pending["kind"]
+    name = pending["name"]
+    kind = pending["kind"]
     if is_monitored_barrier(pending):
-        name, kind = "monitored_barrier", "barrier"
+        name = "monitored_barrier"
+        kind = "barrier"
     return Operation(name, kind, group["name"], group["desc"], pending["age_s"])

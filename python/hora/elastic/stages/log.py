@@ -73,7 +73,8 @@ class StageLog:
             rest = memoryview(part)
             while rest:
                 count = os.pwrite(self._fd, rest, position)
-                position, rest = position + count, rest[count:]
+                position = position + count
+                rest = rest[count:]
         os.pwrite(self._fd, _NUMBER.pack(position), 0)
         self._register(entry, len(header))
 

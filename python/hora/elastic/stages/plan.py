@@ -66,7 +66,8 @@ def _plan(rank: int, reports: Sequence[Report]) -> Skip | Jump:
         reasons.append("that call has raised an exception, or all ranks with its result were lost")
     if not reasons:
         holder = max(held, key=lambda item: _preference(held[item], item, rank))
-        record, needs_state = held[holder], current.state_since > own.stage
+        record = held[holder]
+        needs_state = current.state_since > own.stage
         if not (record.result_error or (record.state_error and needs_state)):
             return Skip(holder, record, needs_state)
         reasons.append(record.result_error or record.state_error)

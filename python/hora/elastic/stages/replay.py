@@ -106,7 +106,8 @@ class Stages:
         self._obstacle = reason
 
     def _begin(self, state: object, signature: str) -> None:
-        last, stage = self._call, self._call.stage + 1
+        last = self._call
+        stage = self._call.stage + 1
         is_same_state = self._last_state() is state
         is_repeated = is_same_state and signature == last.signature and not self._obstacle
         group, count = self._collectives
@@ -158,7 +159,8 @@ class Stages:
                     self._log.append(self._call)
                 break
             steps = plan_catch_up(self._gather_reports(min(stages)))
-            payload, step = self._transfer(steps), steps.get(runtime.rank())
+            payload = self._transfer(steps)
+            step = steps.get(runtime.rank())
             if isinstance(step, Skip):
                 skips = sum(isinstance(item, Skip) for item in steps.values())
                 return Replay(step, *payload, is_shared=skips == runtime.size())
@@ -176,7 +178,8 @@ class Stages:
     def _transfer(self, steps: dict[int, Skip | Jump]) -> tuple[bytes, bytes]:
         """Returns the return value and the state of this rank's ``Skip``. Collective."""
         skips = {rank: step for rank, step in steps.items() if isinstance(step, Skip)}
-        own, found = skips.get(runtime.rank()), (b"", b"")
+        own = skips.get(runtime.rank())
+        found = (b"", b"")
         sent = {step.holder: step.record for rank, step in skips.items() if step.holder != rank}
         for holder, record in sorted(sent.items()):
             result, state = (
@@ -192,14 +195,16 @@ class Stages:
     def _jump(self, step: Jump) -> None:
         if step.warning:
             warn(step.warning)
-        self._call, self.is_stale = step.call, True
+        self._call = step.call
+        self.is_stale = True
         load_sequence_counters(step.call.counters)
 
     def skip(self, recorder: StageRecorder, replay: Replay) -> Any:
         """Loads the final state of the current stage, and returns the stage's return value."""
         holder, record, needs_state = replay.step
         subject = f"call {self.index + 1}, {self._call.signature}"
-        is_own, error = record.rank == runtime.rank(), record.state_error
+        is_own = record.rank == runtime.rank()
+        error = record.state_error
         is_exact = is_own
         recorder.enter(self.index, self._call.signature)
         try:

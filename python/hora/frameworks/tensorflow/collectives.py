@@ -146,7 +146,8 @@ def alltoall(tensor: Any, splits: Any, process_set: ProcessSet, name: AnyName) -
     inputs = [tensor] if splits is None else [tensor, splits]
 
     def submit(name: str | None, arrays: list[Any], will_wait: bool) -> Submitted:
-        source, counts = arrays[0], arrays[1].tolist() if arrays[1:] else None
+        source = arrays[0]
+        counts = arrays[1].tolist() if arrays[1:] else None
         options = _core.Options(_core.ALLTOALL, process_set=process_set, splits=counts)
         if source.ndim == 0:
             raise usage_error("alltoall: a 0-dim tensor has no rows to send")

@@ -20,7 +20,8 @@ from hora._internal.service_thread import asynchronous_signals_blocked
 from hora.errors import HoraError
 
 # The thread blocks on the oldest collective, and polls the others at an increasing interval.
-_MIN_POLL_INTERVAL_S, _MAX_POLL_INTERVAL_S = 0.001, 0.016
+_MIN_POLL_INTERVAL_S = 0.001
+_MAX_POLL_INTERVAL_S = 0.016
 
 
 class Signal:

@@ -55,7 +55,9 @@ def check_not_compiled(kind: str) -> None:
 
 def _translate(hora_type: type, message: str, reason: int, ranks: tuple[int, ...]) -> Exception:
     error = _combined_type(hora_type)(None, None, message)
-    error.reason, error.ranks, error.args = reason, ranks, (message,)
+    error.reason = reason
+    error.ranks = ranks
+    error.args = (message,)
     translated: Exception = error
     return translated
 

@@ -84,7 +84,8 @@ class _InFlight:
             self._group = reset_count()
             self._submitted.clear()
             self._executions.clear()
-        token, signal = next(self._tokens), self._completions.watch(submitted.handles)
+        token = next(self._tokens)
+        signal = self._completions.watch(submitted.handles)
         self._submitted[token] = submitted, signal
         return token, signal.serialized
 
@@ -185,7 +186,8 @@ def _add_to_graph(
     collective: Collective, name: str, execution: Any, tensors: Sequence[Any]
 ) -> tuple[Any, list[Any]]:
     """Adds the operations of a collective. Returns the execution number and the outputs."""
-    process_set, specs = collective.process_set, collective.outputs
+    process_set = collective.process_set
+    specs = collective.outputs
 
     def submit(number: Any, *arrays: Any) -> list[Any]:
         full_name = name if number == _FORWARD else f"{name}.{number}"

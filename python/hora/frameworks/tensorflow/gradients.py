@@ -37,7 +37,8 @@ class TensorFlowReducer(GradientListReducer):
     def _allreduce(
         self, tensors: list[Any], name: str, error_context: ErrorContext, variables: Sequence[Any]
     ) -> list[Any]:
-        op, process_set = self.options.op, self.options.process_set
+        op = self.options.op
+        process_set = self.options.process_set
         buckets = plan_buckets(variables, op)
         reduction = Reduction(process_set, op, error_context=error_context, buckets=buckets)
         return reduce_group(tensors, reduction, name)

@@ -102,7 +102,8 @@ class ElasticController:
             case protocol.Failure(exit_code):
                 report.exit_code = exit_code
             case protocol.SecondaryFailure(ranks, reason):
-                report.is_secondary, report.ranks = True, ranks
+                report.is_secondary = True
+                report.ranks = ranks
                 with contextlib.suppress(ValueError):
                     report.reason = ErrorReason(reason)
 

@@ -243,7 +243,8 @@ class Generations:
         if self._failure:
             for slot in self._candidates:
                 self._transport.send(slot, protocol.JobFailed(self._failure))
-            self._waiting, self._pending_joins = set(), set()
+            self._waiting = set()
+            self._pending_joins = set()
         if self.finished:
             self._stop_training()
         self._dismiss(set(filter(self.is_unneeded, self._pending_joins)))
@@ -285,14 +286,18 @@ class Generations:
     def _start_next(self) -> None:
         self._current = self._next_generation()
         self._slots_by_size[self._current.size] = self._current.slots
-        self.members, self.has_ended = set(self._current.slots), False
-        self._waiting, self._retrying, self._pending_joins = set(), set(), set()
+        self.members = set(self._current.slots)
+        self.has_ended = False
+        self._waiting = set()
+        self._retrying = set()
+        self._pending_joins = set()
         self._waiting_since = self._pending_since = None
         self.finished = None  # the script has formed this group itself, after its training
         self.stopped = set()
         for rank in self._transport.ranks:
             if rank.slot in self.members:
-                rank.is_member, rank.has_joined = True, False
+                rank.is_member = True
+                rank.has_joined = False
         self._transport.start_generation(self._current)
         self._notify_of_release()  # released members stayed only to pass on their state
 
@@ -370,7 +375,8 @@ def order_hosts(hosts: Hosts, previous: Sequence[int]) -> tuple[int, ...]:
     ranks = {slot: rank for rank, slot in enumerate(previous)}
     lowest = [min((ranks[slot] for slot in slots if slot in ranks), default=-1) for slots in hosts]
     new = [host for host, slots in enumerate(hosts) if slots and lowest[host] < 0]
-    order, position = [], 0
+    order = []
+    position = 0
     for rank, known in sorted((rank, host) for host, rank in enumerate(lowest) if rank >= 0):
         for host in sorted(new, key=lambda host: -len(hosts[host])):
             if position + len(hosts[host]) <= rank:
@@ -384,9 +390,11 @@ def order_hosts(hosts: Hosts, previous: Sequence[int]) -> tuple[int, ...]:
 
 def order_slots(hosts: Hosts, order: Sequence[int], previous: Sequence[int]) -> Hosts:
     """Gives a slot its previous rank if its host has that rank, and otherwise a free one."""
-    result, first = list(hosts), 0
+    result = list(hosts)
+    first = 0
     for host in order:
-        own, owners = set(hosts[host]), previous[first : first + len(hosts[host])]
+        own = set(hosts[host])
+        owners = previous[first : first + len(hosts[host])]
         others = iter(slot for slot in hosts[host] if slot not in owners)
         result[host] = tuple(slot if slot in own else next(others) for slot in owners)
         first += len(own)

@@ -75,7 +75,8 @@ def config_argv(path: str, parser: OptionParser) -> list[str]:
         location = f"{path}:{mark.line + 1}" if mark else path
         description = str(getattr(error, "problem", error))
         raise UsageError(f"{location}: not YAML: {description}{_hint(description)}") from None
-    options, destinations = parser.options(), parser.destinations()
+    options = parser.options()
+    destinations = parser.destinations()
     argv: list[str] = []
     seen: dict[str, str] = {}
     try:

@@ -145,7 +145,8 @@ def _job_size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int |
 def _place_node(
     args: argparse.Namespace, environ: Mapping[str, str]
 ) -> tuple[HostLayout, NodeSpec]:
-    count, size = args.nnodes, args.size
+    count = args.nnodes
+    size = args.size
     if args.hosts or args.hostfile:
         raise UsageError(f"--nnodes {count} cannot be combined with --hosts or --hostfile")
     if args.node_rank is None or args.master_addr is None:
@@ -199,7 +200,8 @@ def _count_per_node(text: str | None) -> int | None:
     """Resolves a keyword to a number. Blocks while it lists the GPUs. Raises UsageError."""
     if text not in _DEVICE_KEYWORDS:
         return None if text is None else int(text)
-    gpus, reason = 0, "this host has no usable GPU"
+    gpus = 0
+    reason = "this host has no usable GPU"
     if text != "cpu":
         try:
             gpus = len(visible_gpus(os.environ))

@@ -97,7 +97,8 @@ def parse_host(
     settings = dict(pairs)
     if repeated := [key for key, value in pairs if settings[key] != value]:
         raise UsageError(f"{location}: {text!r} has two values for {repeated[0]}; keep one of them")
-    name, number = " ".join(tokens), settings.pop("slots", None)
+    name = " ".join(tokens)
+    number = settings.pop("slots", None)
     with reraising(ValueError, UsageError, f"{location}: advertise="):
         advertise = host_address(settings.pop("advertise")) if "advertise" in settings else ""
     rack = settings.pop("rack", "")

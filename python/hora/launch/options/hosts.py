@@ -87,7 +87,8 @@ class HostScript:
     def wait_for(self, ranks: int, timeout_s: float) -> tuple[Host, ...]:
         """Runs the script every second until the hosts have ``ranks`` slots. Raises UsageError."""
         deadline = time.monotonic() + timeout_s
-        has_printed, name = False, escape(self.command)
+        has_printed = False
+        name = escape(self.command)
         while True:
             hosts = self.ask()
             available = sum(host.slots for host in hosts)
@@ -118,7 +119,8 @@ class HostScript:
 
     def ask(self, timeout_s: float = 60.0) -> tuple[Host, ...]:
         """Runs the script once and returns the hosts. Raises UsageError."""
-        deadline, output = time.monotonic() + timeout_s, bytearray()
+        deadline = time.monotonic() + timeout_s
+        output = bytearray()
         with reraising((OSError, UsageError), UsageError, f"{self.label}: "):
             with self.start() as process:
                 try:

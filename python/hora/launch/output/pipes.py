@@ -87,7 +87,8 @@ class OutputPipes:
     def add(self, rank: int, stdout: int, stderr: int) -> None:
         """Takes ownership of both pipes of a rank."""
         for fd, pipe in ((STDOUT, stdout), (STDERR, stderr)):
-            on_data, on_end = partial(self._on_data, rank, fd), partial(self._close, rank, fd, pipe)
+            on_data = partial(self._on_data, rank, fd)
+            on_end = partial(self._close, rank, fd, pipe)
             self._readers[rank, fd] = PipeReader(pipe, self._selector, on_data, on_end)
             self._readers[rank, fd].set_reading(self.is_reading)
 

@@ -127,7 +127,8 @@ class RankStream:
             self._show(line)
         for text in self._tracebacks.flush() + self._interrupts.flush():
             self._terminal.line(self._fd, self._decorate(text))
-        self.is_open, self.prompt_due = False, None
+        self.is_open = False
+        self.prompt_due = None
         if self._file:
             self._file.close()
 

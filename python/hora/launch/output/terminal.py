@@ -16,7 +16,8 @@ import selectors
 import shutil
 from collections.abc import Callable, Sequence
 
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 _ERASE_LINE = b"\r\x1b[K"
 # When poll reports "writable", a pipe accepts PIPE_BUF bytes, and a terminal accepts fewer.
 _PIPE_CHUNK_BYTES = 4096
@@ -156,7 +157,8 @@ class Terminal:
     def _replace(self, fd: int, other: int, first: bytes) -> None:
         unwritten = self._writers[fd].abandon()
         os.dup2(other, fd)
-        self._is_tty[fd], self._unfinished[fd] = os.isatty(fd), b""
+        self._is_tty[fd] = os.isatty(fd)
+        self._unfinished[fd] = b""
         self._writers[fd] = DescriptorWriter(fd, self._selector, self._on_write_error)
         self._writers[fd].write(first + unwritten)
 

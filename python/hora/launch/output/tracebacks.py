@@ -68,7 +68,8 @@ class TracebackFilter:
             self._continuation = (
                 self._known.continuation(tuple(lines)) if lines[-1].endswith(b":") else None
             )
-            self._position, self._indent = 0, b""
+            self._position = 0
+            self._indent = b""
             return [] if self._has_dropped else lines
         if self._continuation is not None:
             self._indent = self._indent or line[: len(line) - len(line.lstrip())]
@@ -95,5 +96,7 @@ class TracebackFilter:
 
     def flush(self) -> list[bytes]:
         """Returns and clears the buffered lines."""
-        lines, self._buffer, self._separators = self._separators + self._buffer, [], []
+        lines = self._separators + self._buffer
+        self._buffer = []
+        self._separators = []
         return lines

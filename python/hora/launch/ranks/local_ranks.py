@@ -108,7 +108,8 @@ class LocalRanks:
         if self._start is None:
             self._spares = SparePool(command, env)
         self._env = env = {**env, RESTART_COUNT: str(attempt)} if attempt else env
-        self.ranks, self._has_children = [], True
+        self.ranks = []
+        self._has_children = True
         self._is_stopping = self.is_stopped = False
         is_last_attempt = str(attempt) == env.get(MAX_RESTARTS)
         if is_last_attempt:
@@ -130,7 +131,8 @@ class LocalRanks:
             self._selector.register(rank.channel, selectors.EVENT_READ, receive)
             return rank
 
-        self._start, self._on_started = start, on_started
+        self._start = start
+        self._on_started = on_started
         if outlives_failures:
             self._stopped_ranks = StoppedRankDetector(get_seconds("HORA_HEARTBEAT_SECONDS", env))
         self._notifier = PeerFailureNotifier(endpoint, host.layout.size, env)
@@ -184,7 +186,8 @@ class LocalRanks:
 
     def stop_attempt(self, grace_s: float) -> None:
         """Terminates the ranks and their descendants, but not the spares. Sets ``is_stopped``."""
-        self._is_stopping, self._kill_time = True, time.monotonic() + grace_s
+        self._is_stopping = True
+        self._kill_time = time.monotonic() + grace_s
         if self._notifier:
             self._notifier.cancel()
         self._terminate_ranks()

@@ -59,7 +59,8 @@ class MultiHostGroup:
         listener: WorkerGroupListener,
     ) -> None:
         assert isinstance(spec.cluster, MultiHostSpec)
-        environ, elastic = {**os.environ, **spec.settings}, spec.elastic
+        environ = {**os.environ, **spec.settings}
+        elastic = spec.elastic
         self.controller = ElasticController(spec.layout, self, elastic, spec.start_timeout_s)
         self._spec = spec
         self._ssh = spec.cluster.ssh
@@ -183,7 +184,8 @@ class MultiHostGroup:
 
     def finish_restart(self, attempt: int) -> None:
         """Restarts the store with a new key, and starts all ranks again."""
-        self._is_restarting, self._attempt = False, attempt
+        self._is_restarting = False
+        self._attempt = attempt
         self.controller.on_new_attempt()
         try:
             self._preflight.renew_store(self._agents)

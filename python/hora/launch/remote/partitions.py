@@ -70,7 +70,8 @@ class PartitionDetector:
         """Starts a probe, which replaces a running one."""
         self.has_probed = True
         self._number += 1
-        self._hosts, self._results = hosts, {}
+        self._hosts = hosts
+        self._results = {}
         for host in hosts:
             targets = {peer.name: peer.offers.probe for peer in hosts if peer is not host}
             targets[STORE] = store
@@ -78,7 +79,8 @@ class PartitionDetector:
 
     def on_rendezvous_complete(self) -> None:
         """Discards all evidence, because the ranks have connected to each other."""
-        self.has_probed, self._hosts = False, ()
+        self.has_probed = False
+        self._hosts = ()
         self._rank_reports.clear()
 
     def on_rank_report(self, host: AgentHost, peer: AgentHost) -> None:

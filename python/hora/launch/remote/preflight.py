@@ -215,7 +215,8 @@ class Preflight:
 
         Raises HoraError.
         """
-        self._job_id, self._key = new_job_id(), new_job_key()
+        self._job_id = new_job_id()
+        self._key = new_job_key()
         if self._store:
             self._store.close()
             self._store = None

@@ -29,7 +29,8 @@ def agent_argv(host: Host, ssh: SshOptions, *options: str) -> list[str]:
     Over ssh, the remote shell gets one string with only the interpreter, the package directory and
     the agent's options, all quoted.
     """
-    python, entry = ssh.python or sys.executable, ["-c", _ENTRY_CODE, IMPORTED_FROM]
+    python = ssh.python or sys.executable
+    entry = ["-c", _ENTRY_CODE, IMPORTED_FROM]
     if host.srun:
         return [*host.srun, "--", python, *entry, SRUN_FLAG, *options]
     if host.is_local:

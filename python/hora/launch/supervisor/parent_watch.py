@@ -40,7 +40,8 @@ class ParentWatch:
 
     def allow_adoption(self, listener: socket.socket, timeout_s: float) -> None:
         """Lets the job wait ``timeout_s`` for a new launcher to connect to ``listener``."""
-        self._listener, self._timeout_s = listener, timeout_s
+        self._listener = listener
+        self._timeout_s = timeout_s
         self._selector.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
 
     @property
@@ -67,7 +68,8 @@ class ParentWatch:
                 os.write(self._fd, str(exit_code).encode())
 
     def _watch(self, fd: int) -> None:
-        self._fd, self._deadline = fd, None
+        self._fd = fd
+        self._deadline = None
         self._selector.register(fd, selectors.EVENT_READ, partial(self._read, fd))
 
     def _read(self, fd: int) -> None:

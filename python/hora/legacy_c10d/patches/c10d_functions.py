@@ -29,7 +29,8 @@ def _patch_in_place(function: Any, patch: Callable[..., Any]) -> None:
     The function keeps its identity, so the patch also reaches modules that imported it by name.
     """
     original = types.FunctionType(function.__code__, function.__globals__)
-    original.__defaults__, original.__kwdefaults__ = function.__defaults__, function.__kwdefaults__
+    original.__defaults__ = function.__defaults__
+    original.__kwdefaults__ = function.__kwdefaults__
     function.__code__ = _call_with_fallback.__code__
     function.__defaults__ = None
     function.__kwdefaults__ = {"_patch": patch, "_original": original}

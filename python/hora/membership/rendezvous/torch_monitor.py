@@ -44,7 +44,8 @@ def open_monitor(store: Any, rank: int, global_ranks: Sequence[int]) -> native.R
     elif path := getattr(inner, "path", ""):
         address = f"the file {path}"
     else:  # Only the launcher distinguishes the jobs that use such a store.
-        address, identity = f"the program's {type(inner).__name__}", f"{os.getppid()} {identity}"
+        address = f"the program's {type(inner).__name__}"
+        identity = f"{os.getppid()} {identity}"
     return native.RendezvousMonitor(rank, global_ranks, address, identity)
 
 

@@ -197,7 +197,8 @@ class TorchStore:
     def _describe_missing_ranks(self) -> str:
         if not (missing := self.missing_ranks()):
             return "rank 0 has not published an address"
-        size, unlisted = len(self._ranks), len(missing) - _MAX_LISTED_RANKS
+        size = len(self._ranks)
+        unlisted = len(missing) - _MAX_LISTED_RANKS
         listed = [self._global_ranks[rank] for rank in missing[:_MAX_LISTED_RANKS]]
         text = f"only {size - len(missing)} of {size} ranks have arrived; missing ranks: {listed}"
         if unlisted > 0:

@@ -89,7 +89,8 @@ class TfDataServiceConfig:
 @contextlib.contextmanager
 def tf_data_service(compute_config: TfDataServiceConfig, rank: int) -> Iterator[str]:
     """Yields the address of this rank's dispatcher, once all its workers have started."""
-    config, index = compute_config, rank if compute_config.dispatchers > 1 else 0
+    config = compute_config
+    index = rank if compute_config.dispatchers > 1 else 0
     if index >= config.dispatchers:
         raise UsageError(
             f"tf.data service: rank {rank} has no dispatcher. Start the compute workers with one "
@@ -133,7 +134,8 @@ tf.data.Dataset.send_to_data_service = send_to_data_service
 def compute_worker_fn(compute_config: TfDataServiceConfig) -> None:
     """Runs this rank as a compute worker until a client shuts the service down."""
     runtime.init()
-    config, registry = compute_config, compute_config.compute_client()
+    config = compute_config
+    registry = compute_config.compute_client()
     index, position = divmod(runtime.rank(), config.workers_per_dispatcher)
     with _dispatcher(config, index, config.dispatcher_side == "compute" and not position) as own:
         with port_for_server() as port:
@@ -158,7 +160,8 @@ def local_address() -> str:
 @contextlib.contextmanager
 def _dispatcher(config: TfDataServiceConfig, index: int, runs_here: bool) -> Iterator[str]:
     """Yields the "host:port" of a dispatcher, which this process runs if ``runs_here``."""
-    registry, key = config.compute_client(), f"dispatcher {index}"
+    registry = config.compute_client()
+    key = f"dispatcher {index}"
     with contextlib.ExitStack() as stack:
         if runs_here:
             with port_for_server() as port:

@@ -57,7 +57,8 @@ class DeltaCodec:
 
     def buffer_for(self, like: torch.Tensor) -> torch.Tensor:
         """Returns the buffer for a message that encodes a vector shaped like ``like``."""
-        shape, dtype = like.shape, like.dtype
+        shape = like.shape
+        dtype = like.dtype
         if self.codec is not None and not self._uncompressed_left:
             shape = torch.Size([_core.encoded_bytes(self.codec.terms, len(like))])
             dtype = torch.uint8

@@ -66,7 +66,9 @@ class Gossip(Strategy):
         resolve_topology(topology)
         if not isinstance(every, int) or every < 1:
             raise UsageError(f"Gossip(every={every!r}): expected a positive integer")
-        self.topology, self.every, self.overlap = topology, every, overlap
+        self.topology = topology
+        self.every = every
+        self.overlap = overlap
 
     def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the settings and initializes the state."""
@@ -138,7 +140,8 @@ class Gossip(Strategy):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Drops a round in flight and loads ``state``."""
         self._reset_exchange()
-        self._steps, self._rounds = state["steps"], state["rounds"]
+        self._steps = state["steps"]
+        self._rounds = state["rounds"]
         parameters = dict(zip(self.reducer.names, self.reducer.parameters, strict=True))
         self._named = [(name, parameters[name]) for name in state.get("names", [])]
         self._is_mixing = self._is_loaded = state.get("is_mixing", False)
@@ -186,7 +189,8 @@ class Gossip(Strategy):
         self._is_in_flight = self._is_mixing = self._is_loaded = False
 
     def _start_round(self) -> None:
-        topology, codec = resolve_topology(self.topology), self.reducer.codec
+        topology = resolve_topology(self.topology)
+        codec = self.reducer.codec
         send, receive = topology(*rank_in_set(self._process_set), self._rounds)
         self._exchange.start(self._rounds, send, receive, self._flatten(), codec)
         self._rounds += 1
@@ -238,7 +242,8 @@ class Gossip(Strategy):
             self._finish_round()
             self._start_round()
         self._average()
-        self._steps, self._rounds = steps, rounds
+        self._steps = steps
+        self._rounds = rounds
 
 
 def _gossip_during_join(set_id: int, join: _core.Handle) -> None:

@@ -49,8 +49,11 @@ class LocalSGD(Strategy):
         fragments: int = 1,
         warmup: int = 0,
     ) -> None:
-        self.every, self.outer, self.overlap = every, outer, overlap
-        self.fragments, self.warmup = fragments, warmup
+        self.every = every
+        self.outer = outer
+        self.overlap = overlap
+        self.fragments = fragments
+        self.warmup = warmup
         minimums = {"every": 1, "overlap": 0, "fragments": 1, "warmup": 0}
         for name, low in minimums.items():
             value = getattr(self, name)

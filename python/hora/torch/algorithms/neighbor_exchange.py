@@ -63,7 +63,8 @@ class NeighborExchange:
     def load_state_dict(self, state: dict[str, Any], codec: Codec | None) -> None:
         """Loads a ``state_dict``. It is valid only if ``is_own`` holds on all ranks."""
         self.reset()
-        self._position, self._mass = list(state["position"]), state["mass"]
+        self._position = list(state["position"])
+        self._mass = state["mass"]
         self._average = None if state["average"] is None else state["average"].cpu()
         for channels, saved in zip(
             (self._senders, self._receivers), state["channels"], strict=True
@@ -104,7 +105,8 @@ class NeighborExchange:
         """
         set_id = id_of(self._process_set)
         if self._reset_count != _tags.reset_count:
-            self._tag, self._reset_count = _tags.next(set_id), _tags.reset_count
+            self._tag = _tags.next(set_id)
+            self._reset_count = _tags.reset_count
         self._round, self._values, self._sent = number, values, self.biased(values)
         self._position = list(rank_in_set(self._process_set))
         self._estimates = []
@@ -153,9 +155,11 @@ class NeighborExchange:
         for to, handle in self._outgoing:
             self._wait(handle, to, "to receive")
         if math.isclose(mass, 1):
-            self._mass, self._average = 1.0, None
+            self._mass = 1.0
+            self._average = None
             return total.sub_(self._values)
-        self._mass, self._average = mass, total / mass
+        self._mass = mass
+        self._average = total / mass
         return self._average - self._values
 
     def _codec_for(self, codec: Codec | None, peer: int) -> Codec | None:

@@ -70,7 +70,8 @@ class ParameterClient:
             raise UsageError(f"{SECRET_FILE} is not set. Set it to the file with the servers' key")
         secret = read_secret(Path(path))
         reducer.assign_names()
-        self._op_name, self._process_set = f"{reducer.prefix}parameter servers", process_set
+        self._op_name = f"{reducer.prefix}parameter servers"
+        self._process_set = process_set
         rank, size = rank_in_set(process_set)
         proposal = _lineage(reducer, process_set) << 32 | random.SystemRandom().getrandbits(32)
         self.group, *present = self._maximum(proposal, *(other == rank for other in range(size)))
@@ -113,9 +114,12 @@ class ParameterClient:
     def exchange(self, step: int, weight: float, deltas: Sequence[ParameterDelta]) -> None:
         """Pushes one step's deltas and pulls the parameters. Call ``send_edits`` first."""
         names = self._names()
-        tensors, codecs, residuals = [], [], []
+        tensors = []
+        codecs = []
+        residuals = []
         for delta in deltas:
-            name, values = names[delta.parameter], self._pulled[delta.parameter]
+            name = names[delta.parameter]
+            values = self._pulled[delta.parameter]
             updates, moments = self._initial_state.get(name, (0, []))
             tensors.append((name, values, delta.push, delta.rule, moments, updates))
             codecs.append(self._codec_of(name, delta))

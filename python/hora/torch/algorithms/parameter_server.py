@@ -69,7 +69,10 @@ class ParameterServer(Strategy):
                 f"ParameterServer(staleness={staleness!r}, push={push!r}): staleness must be at "
                 'least 0 or math.inf, and push "grad" or "delta"'
             )
-        self.servers, self.staleness, self.push, self.damp = servers, staleness, push, damp
+        self.servers = servers
+        self.staleness = staleness
+        self.push = push
+        self.damp = damp
         server_addresses(servers)
 
     def _on_attach(self, settings: OptimizerSettings) -> None:
@@ -90,7 +93,9 @@ class ParameterServer(Strategy):
 
     def parameters_exchanged(self, _: Sequence[int]) -> None:
         """Restarts the servers' state at the next step."""
-        self._client, self._server_state, self._residuals = None, {}, {}
+        self._client = None
+        self._server_state = {}
+        self._residuals = {}
 
     def on_synchronize(self) -> NoReturn:
         """Raises ``UsageError``, because only the servers average."""
@@ -167,7 +172,8 @@ class ParameterServer(Strategy):
             self.flush()
             return
         adopt_leader(self, self._steps, self._process_set)
-        self._server_state, self._client = self._current_server_state(), None
+        self._server_state = self._current_server_state()
+        self._client = None
 
     def has_equal_replicas(self) -> bool:
         """Returns False: ranks may be at different steps, and they all pull from one source."""
@@ -182,7 +188,9 @@ class ParameterServer(Strategy):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Reinitializes the servers at the next step, with this state and the local parameters."""
-        self._steps, self._server_state, self._client = state["steps"], state["learnt"], None
+        self._steps = state["steps"]
+        self._server_state = state["learnt"]
+        self._client = None
         errors = state.get("errors", {}).items()
         self._residuals = {name: residual.to("cpu", copy=True) for name, residual in errors}
         self._encoding.sent.clear()

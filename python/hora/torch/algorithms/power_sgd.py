@@ -52,14 +52,18 @@ class PowerSGD(Strategy):
     def __init__(self, rank: int = 2, min_rate: float = 4.0, warmup: int = 0) -> None:
         if not isinstance(rank, int) or rank < 1:
             raise UsageError(f"PowerSGD(rank={rank!r}): expected a positive integer")
-        self.rank, self.min_rate, self.warmup = rank, min_rate, warmup
+        self.rank = rank
+        self.min_rate = min_rate
+        self.warmup = warmup
 
     def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the settings and initializes the state."""
         refuse_gradient_options(settings, "PowerSGD sends each gradient by itself")
         if settings.op not in (Average, Sum):
             raise UsageError("PowerSGD requires op=Average or op=Sum")
-        self._settings, self._op_options, self._steps = settings, settings.op_options(), 0
+        self._settings = settings
+        self._op_options = settings.op_options()
+        self._steps = 0
         self._rights: dict[str, torch.Tensor] = {}  # by parameter, the same on all ranks
         self._residuals: dict[str, torch.Tensor] = {}
         self._scale: float | None = None  # the loss scale that the residuals include, if known
@@ -75,7 +79,8 @@ class PowerSGD(Strategy):
         """Replaces the gradients with their approximate mean."""
         self._steps += 1
         self._follow_loss_scale()
-        keys, weight = self.reducer.names_by_parameter, self.reducer.weight
+        keys = self.reducer.names_by_parameter
+        weight = self.reducer.weight
         # Only new gradients are weighted; residuals count equally in every step.
         unit_weight = None if weight is None else 1.0
         scale = 1 if weight is None else weight / MeanWeight("", weight, self._op_options).wait()
@@ -124,7 +129,9 @@ class PowerSGD(Strategy):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads a ``state_dict``. The residuals are optional."""
-        self._steps, self._scale, self._not_finite = state["steps"], state.get("scale", 1.0), ""
+        self._steps = state["steps"]
+        self._scale = state.get("scale", 1.0)
+        self._not_finite = ""
         self._rights = {name: right.clone() for name, right in state["rights"].items()}
         self._residuals = {name: value.clone() for name, value in state.get("errors", {}).items()}
 
@@ -186,5 +193,6 @@ class PowerSGD(Strategy):
             self._scale = None  # a GradScaler may still appear, after synchronize()
         for each, left, right, residual in zip(factored, lefts, rights, residuals, strict=True):
             if is_finite(right):  # a compressor can overflow
-                self._residuals[each.key], self._rights[each.key] = residual, right
+                self._residuals[each.key] = residual
+                self._rights[each.key] = right
             each.gradient.copy_((left @ right.T).view_as(each.gradient))

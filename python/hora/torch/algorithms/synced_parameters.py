@@ -21,7 +21,8 @@ from hora.torch.optimizer.replica_check import allreduce_max
 MakeOptimizer = Callable[[Iterable[torch.Tensor]], torch.optim.Optimizer]
 
 # When the script overwrote a parameter, relative to the start of that parameter's exchange.
-_BEFORE_EXCHANGE, _DURING_EXCHANGE = 1, 2
+_BEFORE_EXCHANGE = 1
+_DURING_EXCHANGE = 2
 
 
 class SyncedParameters:
@@ -58,7 +59,8 @@ class SyncedParameters:
 
     def track_new(self) -> None:
         """Copies new parameters before a step. If there are any, resets the outer optimizer."""
-        parameters, known = self._reducer.parameters, self._copies
+        parameters = self._reducer.parameters
+        known = self._copies
         if any(p.requires_grad and p not in known for p in parameters):
             wanted = [p for p in parameters if p.requires_grad or p in known]
             self._copies = {p: known[p] if p in known else p.detach().clone() for p in wanted}
@@ -182,7 +184,8 @@ class SyncedParameters:
             return {parameter: value.to(parameter.device, copy=True) for parameter, value in pairs}
 
         before, distances, overwritten = state.get("local", [{}, {}, {}])
-        self._copies, self._deltas = tensors(state["shared"]), tensors(state.get("deltas", {}))
+        self._copies = tensors(state["shared"])
+        self._deltas = tensors(state.get("deltas", {}))
         self._before = tensors(before)
         self._distances = {parameters[name]: value for name, value in distances.items()}
         self._overwritten = {parameters[name]: value for name, value in overwritten.items()}
@@ -196,7 +199,8 @@ class SyncedParameters:
         self._wait_for_all()
         for state in (self._deltas, self._before, self._distances):
             state.pop(parameter, None)
-        self._copies[parameter], self._outer = parameter.detach().clone(), None
+        self._copies[parameter] = parameter.detach().clone()
+        self._outer = None
         if old.dim() == parameter.dim():
             both = tuple(map(slice, map(min, old.shape, parameter.shape)))
             self._copies[parameter][both] = old[both]

@@ -64,7 +64,8 @@ class HoraBackend(DeviceForwarding, dist.BackendBase):  # type: ignore[misc]
     def _describe(self, name: str, description: str, global_ranks: Sequence[int]) -> None:
         """Sets the labels that PyTorch reads from a new backend."""
         self.group_desc = description
-        self._options.group_name, self._options.global_ranks_in_group = name, list(global_ranks)
+        self._options.group_name = name
+        self._options.global_ranks_in_group = list(global_ranks)
 
     def _enable_collectives_timing(self) -> None:
         """Does nothing, as on Gloo."""

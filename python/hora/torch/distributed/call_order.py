@@ -42,7 +42,8 @@ class CallOrder:
         self, spec: GroupSpec, calls: _core.GroupCalls, completions: CompletionThread
     ) -> None:
         self._group = spec, calls, completions
-        self._calls, self.completions = calls, completions
+        self._calls = calls
+        self.completions = completions
         self._deferred: deque[DeferredWork] = deque()
         self._lock = threading.RLock()  # guards changes of _deferred
 
@@ -109,8 +110,11 @@ class DeferredWork(Work):
         self, order: CallOrder, method: str, arguments: tuple[Any, ...], ranges: Ranges
     ) -> None:
         super().__init__(order.completions, outputs_of(method, arguments))
-        self.method, self.ranges, self.is_deferred = method, ranges, True
-        self._order, self._arguments = order, arguments
+        self.method = method
+        self.ranges = ranges
+        self.is_deferred = True
+        self._order = order
+        self._arguments = arguments
         devices = [each.device for each in _tensors_of(method, arguments) if each.is_cuda]
         self._stream = torch.cuda.current_stream(devices[0]) if devices else None
         self._started: Work | Exception = InternalError(f"{method}: a signal interrupted the call")
@@ -124,11 +128,14 @@ class DeferredWork(Work):
         try:
             with hidden_from_torch():
                 work = start_now(self.method, self._arguments, self.ranges)
-            self._started, self._outputs, self._number = work, work._outputs, work._number
+            self._started = work
+            self._outputs = work._outputs
+            self._number = work._number
         except Exception as error:
             self._started = error
         finally:
-            self.is_deferred, self._arguments = False, ()
+            self.is_deferred = False
+            self._arguments = ()
 
     def _wait(self, limit_s: float | None) -> None:
         if not self._order.start_deferred(limit_s, self):

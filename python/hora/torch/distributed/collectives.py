@@ -192,7 +192,8 @@ class Collectives:
         that replaces one connects it again.
         """
         if self._spec.backend == "gloo" and self._spec.lineage is not None:
-            self._reconnects, self._call = True, lambda *_: None  # calls take the Python path
+            self._reconnects = True
+            self._call = lambda *_: None  # calls take the Python path
         self._leave()
 
     def _reconnect(self) -> None:
@@ -239,7 +240,8 @@ class Collectives:
                 holder = self._communicator.hold_job()
         with contextlib.suppress(MismatchError):  # the engine has logged it
             self._leave()
-        self._reconnects, self._call = False, self._calls.call
+        self._reconnects = False
+        self._call = self._calls.call
         self._job_holder = holder
 
     # --- Collectives -----------------------------------------------------------------------------
@@ -341,13 +343,15 @@ class Collectives:
             if end_event is not None:
                 end_event()
             return work
-        work.method, work.observer = method, end_event
+        work.method = method
+        work.observer = end_event
         return self._track(work)
 
     def _stage(self, method: str, arguments: tuple[Any, ...]) -> Work:
         if METHODS[method].options is not None:
             return self._order.start(method, arguments)
-        tensors, tag = arguments[0], arguments[-1]
+        tensors = arguments[0]
+        tag = arguments[-1]
         if len(tensors) != 1:
             raise UsageError(f"{method}: got a list of {len(tensors)} tensors; pass a list of one")
         if method == "send":
@@ -410,7 +414,8 @@ def _collective(method: Method) -> Callable[..., Work]:
         in_place if method.is_in_place else on_lists if method.operands["output"] else on_tensors
     )
     function.__code__ = function.__code__.replace(co_name=name)  # for stack traces
-    function.__name__, function.__qualname__ = name, f"Collectives.{name}"
+    function.__name__ = name
+    function.__qualname__ = f"Collectives.{name}"
     function.__doc__ = f"Implements ``ProcessGroup.{name}`` of PyTorch."
     return function
 

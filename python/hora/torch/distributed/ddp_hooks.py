@@ -150,13 +150,15 @@ class _HookState:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a result of ``state_dict``."""
         self._sent = Counter(state["sent"])
-        self._engine, self._loaded = None, list(state["residuals"])
+        self._engine = None
+        self._loaded = list(state["residuals"])
         if self._guard is not None:
             self._guard.load_state_dict(state.get("guard", {}))
 
     def clear_residuals(self) -> None:
         """Discards the residuals."""
-        self._engine, self._loaded = None, []
+        self._engine = None
+        self._loaded = []
 
 
 def _free_if_connected(group_number: int, prefix: str) -> None:
@@ -167,7 +169,8 @@ def _free_if_connected(group_number: int, prefix: str) -> None:
 def _compression_hook(state: _HookState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
     """Reduces each gradient under its own name, which is stable when DDP rebuilds its buckets."""
     state.start_bucket(bucket.index())
-    group, buffer = state.group, bucket.buffer()
+    group = state.group
+    buffer = bucket.buffer()
     if buffer.is_sparse or bucket.parameters()[0].is_complex():  # no codec supports these
         work = group.allreduce([buffer.div_(group.size())])
     else:

@@ -50,11 +50,13 @@ def plan_compression(model: Any, obstacle: str = "", *, is_copy: bool = False) -
         return
     if not plan.reason:
         group = backend_of(model.process_group)
-        plan.group, plan.number = weakref.ref(group), group.next_model_number()
+        plan.group = weakref.ref(group)
+        plan.number = group.next_model_number()
         if codec != "auto":
             plan.codec = codec
         elif detect.is_elastic():
-            plan.codec, plan.reason = Int8(), "a replacement rank could not repeat the measurement"
+            plan.codec = Int8()
+            plan.reason = "a replacement rank could not repeat the measurement"
         else:
             plan.codec = codec_of_job(group.number, logs=group.rank() == 0)
             plan.reason = "" if plan.codec else "no codec is faster on this network"
@@ -74,7 +76,8 @@ def apply_compression(model: Any, obstacle: str = "") -> None:
     elif plan.group is not None and plan.group() is not backend_of(model.process_group):
         obstacle = "its process group has changed"
     if obstacle:
-        plan.codec, plan.reason = None, obstacle
+        plan.codec = None
+        plan.reason = obstacle
     if plan.codec is not None:
         register_codecs(model, plan.codec, plan.number, guard=guard)
     if model.process_group.rank() == 0:

@@ -84,7 +84,8 @@ def flight_recorder_trace() -> dict[str, Any]:
 def dump_after_timeout() -> None:
     """Writes the trace to this rank's file, unless it has no new operation, and logs the path."""
     with _dump_lock:
-        trace, groups = flight_recorder_trace(), list(_live_groups().values())
+        trace = flight_recorder_trace()
+        groups = list(_live_groups().values())
         if not groups or not _start_recording():
             return
         entries = trace["entries"]
@@ -130,7 +131,8 @@ def _describe(entry: dict[str, Any]) -> str:
 def _entry(
     record: dict[str, Any], spec: GroupSpec, labels: tuple[str, str], now_ns: int
 ) -> dict[str, Any]:
-    operation, peer = record["operation"], record["peer"]
+    operation = record["operation"]
+    peer = record["peer"]
     arrow = {"send": "->", "recv": "<-"}.get(operation)
     entry = {
         "record_id": record["id"],
@@ -152,7 +154,8 @@ def _entry(
         "thread_name": "",
         "frames": [],
     }
-    operands, count = record["tensors"], record["input_count"]
+    operands = record["tensors"]
+    count = record["input_count"]
     for side, tensors in (("input", operands[:count]), ("output", operands[count:])):
         listed = _stacked(tensors) if operation in ("all_gather", "reduce_scatter") else tensors
         entry[f"{side}_sizes"] = [shape for shape, _ in listed]

@@ -43,7 +43,8 @@ _LISTS = {"output": 1, "input": 1}
 _GATHERED = {"output": 2, "input": 1}
 _SCATTERED = {"output": 1, "input": 2}
 _SPLIT = _SINGLE | {"output_split_sizes": 0, "input_split_sizes": 0}
-_OP, _ROOT = ("op", "timeout"), ("root", "timeout")
+_OP = ("op", "timeout")
+_ROOT = ("root", "timeout")
 METHODS = {method.name: method for method in (
     Method("allreduce", _TENSORS, c10d.AllreduceOptions, _OP),
     Method("allreduce_coalesced", _TENSORS, c10d.AllreduceCoalescedOptions, _OP),

@@ -32,7 +32,8 @@ def monitored_barrier(
         return
     if timeout_s <= 0:
         raise StallError("Rank 0 timed out in monitoredBarrier: its timeout is 0")
-    deadline, peers = time.monotonic() + timeout_s, range(1, spec.size)
+    deadline = time.monotonic() + timeout_s
+    peers = range(1, spec.size)
     errors = {peer: error for peer in peers if (error := _await(p2p, peer, deadline))}
     missing = list(errors)
     verdict = torch.tensor(not missing, device="cpu")

@@ -39,9 +39,12 @@ def create_nccl_group(spec: GroupSpec, device: torch.device, name: str, given: A
 def _create_registered_backend(group: Any, store: Any, options: Any) -> Any:
     """Calls the function that is registered for "nccl", which selects the implementation."""
     request: Any = _DistributedBackendOptions()
-    request.store, request.process_group = store, group
-    request.group_rank, request.group_size = group.rank(), group.size()
-    request.timeout, request.group_id = options._timeout, options.group_name
+    request.store = store
+    request.process_group = group
+    request.group_rank = group.rank()
+    request.group_size = group.size()
+    request.timeout = options._timeout
+    request.group_id = options.group_name
     request.global_ranks_in_group = options.global_ranks_in_group
     backends: Any = dist.Backend
     backends._ensure_backend_registered("nccl")

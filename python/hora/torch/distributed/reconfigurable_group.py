@@ -44,7 +44,8 @@ class ReconfigurableProcessGroup(RoutingProcessGroup):
         """Returns the size of the current group."""
         return self._spec.size
 
-    getRank, getSize = rank, size  # for C++
+    getRank = rank  # for C++
+    getSize = size  # for C++
 
     @property
     def is_connected(self) -> bool:
@@ -68,7 +69,8 @@ class ReconfigurableProcessGroup(RoutingProcessGroup):
     def _close(self) -> None:
         for group in self._device_groups():
             group.abort()  # a shutdown would wait for lost ranks
-        self.device_group, self._pairs = None, {}
+        self.device_group = None
+        self._pairs = {}
         self.shutdown()
 
     def get_reconfigure_handle(self) -> str:

@@ -70,7 +70,8 @@ class RoutingProcessGroup(design.Group):
         is_deferred = (is_message or self.device_group is None) and self._is_traced()
         if is_deferred or not tensor.is_cuda or tensor.is_sparse or method == "recv_anysource":
             return None
-        device, is_in_block = tensor.device, self._coalesced is not None
+        device = tensor.device
+        is_in_block = self._coalesced is not None
         if is_message:
             peer, tag = (*arguments, 0)[1:3]
             is_valid = tag == 0 and peer in range(self.size())
@@ -158,7 +159,8 @@ class RoutingProcessGroup(design.Group):
         if self._nccl_device is None or self.device_group is None:
             return super().barrier(*args, **kwargs)
         options = dist.distributed_c10d.BarrierOptions()
-        options.asyncOp, options.device = True, self._nccl_device
+        options.asyncOp = True
+        options.device = self._nccl_device
         work = self.device_group.barrier(options)
         on_gpu = _NcclWork(self._completions, work, self._nccl_device, blocks=True)
         on_cpu = super().barrier(*args, **kwargs)
@@ -181,7 +183,9 @@ class _NcclWork(Work):
     ) -> None:
         """With ``blocks``, ``wait`` blocks the host, which nccl2's own does not."""
         super().__init__(completions, [])
-        self._work, self._device, self._blocks = work, device, blocks
+        self._work = work
+        self._device = device
+        self._blocks = blocks
 
     def _wait(self, limit_s: float | None) -> None:
         # NCCL's own wait with a timeout would abort the communicator.
@@ -264,7 +268,8 @@ class _Selection:
         return True
 
     def _announce(self, device: torch.device) -> bytes:
-        gpu, setup = "", self._requested
+        gpu = ""
+        setup = self._requested
         if self._requested != "staged":
             gpu = str(torch.cuda.get_device_properties(device).uuid)
             setup += f" {torch.cuda.nccl.version()}"  # type: ignore[no-untyped-call]

@@ -68,7 +68,8 @@ class StagedCall:
         if METHODS[self._method].is_in_place:
             first = _map(self._readable, first)
         else:  # new buffers also separate the outputs from inputs that they overlap
-            first, rest[0] = _map(self._empty_like, first), _map(self._readable, rest[0])
+            first = _map(self._empty_like, first)
+            rest[0] = _map(self._readable, rest[0])
         pairs = zip(self._outputs, tensors_in(first), strict=True)
         copies = [pair for pair in pairs if pair[0] is not pair[1] and self._writes_outputs()]
         for output, _ in copies:
@@ -136,7 +137,8 @@ class StagedCall:
         sizes = [part.numel() for part in parts]
         if len(set(sizes)) == 1:
             return None
-        (output,), rank = self._outputs, self._spec.rank
+        (output,) = self._outputs
+        rank = self._spec.rank
         if sizes[rank] != output.numel():
             raise UsageError(
                 f"reduce_scatter: the output has {output.numel()} elements, but the input for this "
@@ -150,7 +152,8 @@ class StagedCall:
         self, name: str, parts: Tensors, write: Callable[[torch.Tensor], None]
     ) -> Work:
         """Reduces the concatenation of ``parts`` over all ranks and passes it to ``write``."""
-        op, flat = op_of(self._opts), self._readable(torch.cat([p.reshape(-1) for p in parts]))
+        op = op_of(self._opts)
+        flat = self._readable(torch.cat([p.reshape(-1) for p in parts]))
         sizes = tuple(part.numel() for part in parts)
         if len(parts) > 1:
             shown = list(sizes) if len(str(sizes)) < _MAX_SIGNATURE else f"hash {hash(sizes)}"
@@ -159,7 +162,8 @@ class StagedCall:
 
     def _sparse(self) -> Work:
         """Sums sparse tensors by gathering all entries and adding them on every rank."""
-        tensors, tensor = self._outputs, self._outputs[0] if self._outputs else None
+        tensors = self._outputs
+        tensor = self._outputs[0] if self._outputs else None
         if self._method != "allreduce" or tensor is None or not all(t.is_sparse for t in tensors):
             raise UsageError(
                 f"{self._name}: only all_reduce supports sparse tensors, in the COO layout. "
@@ -169,7 +173,9 @@ class StagedCall:
             raise UsageError(f"all_reduce: sparse tensors support only SUM, not {op.name}")
         self._check_alike(tensors)
         local = combine(op, tensors).coalesce()
-        dtype, shape, dims = local.dtype, local.shape, local.sparse_dim()
+        dtype = local.dtype
+        shape = local.shape
+        dims = local.sparse_dim()
         self._signature = f"all_reduce(sparse {dtype}{list(shape)}, sparse_dim={dims})"
         # An entry is a row of bytes: its indices, followed by its values.
         widths = [dims * torch.int64.itemsize, shape[dims:].numel() * dtype.itemsize]
@@ -194,7 +200,8 @@ class StagedCall:
 
     def _broadcast(self) -> Work | None:
         """As on Gloo, the root's tensor number ``rootTensor`` replaces all tensors."""
-        tensors, index = self._outputs, self._opts.rootTensor
+        tensors = self._outputs
+        index = self._opts.rootTensor
         if len(tensors) == 1:
             return None
         self._check_alike(tensors)

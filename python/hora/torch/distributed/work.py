@@ -203,7 +203,8 @@ class EngineWork(Work):
 
     def set_staged(self, outputs: Tensors, copy: OutputCopy) -> EngineWork:
         """Records that the work was started on buffers, from which ``copy`` writes ``outputs``."""
-        self._outputs, self._copy = outputs, copy
+        self._outputs = outputs
+        self._copy = copy
         if not copy.has_run:
             self._completions.drive(self)
         return self

@@ -69,7 +69,8 @@ def _assemble(pieces: Mapping[int, Any], size: int) -> torch.Tensor:
         raise UsageError(f"its device mesh {layout.mesh} has only some of the ranks")
     whole: torch.Tensor = pieces[0]["parts"][0].new_empty(layout.shape, device="cpu")
     for rank in sorted(pieces, reverse=True):  # rank 0 supplies the replicated elements
-        local, indices = pieces[rank]["parts"][0], _indices(layout, rank)
+        local = pieces[rank]["parts"][0]
+        indices = _indices(layout, rank)
         if list(local.shape) != list(map(len, indices)):
             raise UsageError(f"the shard of rank {rank} does not match its placements")
         whole[_selection(indices)] = local.cpu()
@@ -117,7 +118,8 @@ def _indices(layout: Layout, rank: int) -> list[torch.Tensor]:
             continue
         if name not in ("Shard", "_StridedShard"):
             raise UsageError(f"its placement is {name}")
-        positions, factor = indices[fields["dim"]], fields.get("split_factor", 1)
+        positions = indices[fields["dim"]]
+        factor = fields.get("split_factor", 1)
         if factor > 1 and len(positions) % (factor * count):
             raise UsageError("two dimensions of the mesh split one of its dimensions unevenly")
         length = -(-len(positions) // (factor * count))  # as in torch.chunk

@@ -149,7 +149,8 @@ def _read_memory(
     memory: CommitMemory, parts: list[Commit | None], plan: Plan
 ) -> dict[str, Any] | None:
     """Returns the state that the plan assigns to this rank. Collective."""
-    own, stored = None, {}
+    own = None
+    stored = {}
     if part := parts[runtime.rank()]:
         memory.return_to(part)
         own = memory.load(part)
@@ -189,16 +190,21 @@ def _find_checkpoint(
     each looks for the file.
     """
     data: dict[str, Any] = {}
-    number, error, damaged, path = -1, "", [], ""
+    number = -1
+    error = ""
+    damaged = []
+    path = ""
     try:
         if checkpoint is not None:
             directory_locks.acquire(checkpoint.directory)
             if stage is not None and runtime.local_rank() == 0:
-                data, path = checkpoint.read_stage(stage) or {}, str(checkpoint.stage_path(stage))
+                data = checkpoint.read_stage(stage) or {}
+                path = str(checkpoint.stage_path(stage))
                 number = data[COMMIT][2] if data else -1
             elif after is not None and runtime.local_rank() == 0:
                 number, data = checkpoint.newest(after) or (-1, {})
-                damaged, path = list(map(str, checkpoint.damaged)), str(checkpoint.path(number))
+                damaged = list(map(str, checkpoint.damaged))
+                path = str(checkpoint.path(number))
     except UsageError as failure:
         error = str(failure)
     except OSError as failure:
@@ -228,7 +234,9 @@ def _distribute_checkpoint(
     file: CheckpointFile, layouts: list[Layout]
 ) -> tuple[Commit, Plan, dict[str, Any] | None]:
     """Returns the commit of a checkpoint, its plan and this rank's part. Collective."""
-    base, reader, size = file.base, file.reader, runtime.size()
+    base = file.base
+    reader = file.reader
+    size = runtime.size()
     if COMMIT not in base:  # release 0.1 stored only the state of rank 0
         base.pop("_group", None)
         commit = Commit(group=1, serial=file.number, number=file.number, size=size)

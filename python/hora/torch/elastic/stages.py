@@ -80,7 +80,8 @@ class TorchStageRecorder(StageRecorder):
     def enter(self, stage: int, signature: str) -> None:
         """Starts from the current values: the commits of earlier calls lack the later changes."""
         state = self._state
-        self.stage, self.result = self.stage._replace(signature=signature), None
+        self.stage = self.stage._replace(signature=signature)
+        self.result = None
         if self._held is not None:
             held, self._held = from_bytes(self._held), None
             self._contents.load(held, "the state before the call")
@@ -109,16 +110,19 @@ class TorchStageRecorder(StageRecorder):
         """Keeps the end of the stage for ``write_end``."""
         self._end = None
         if self.needs_records and self.result is None:
-            packed, encoding = None, self._encoding()
+            packed = None
+            encoding = self._encoding()
             with contextlib.suppress(UsageError):  # a restart that needs the value reports this
                 if result is not None:
                     packed = to_bytes(encoding.encode(result[0], "the result"))
             self._end = _StageEnd(self.stage, packed, read_state)
-        self.stage, self.result = Stage(self.stage.returns + 1), None
+        self.stage = Stage(self.stage.returns + 1)
+        self.result = None
 
     def write_end(self) -> None:
         """Writes the end of the previous call with this state to disk. Collective."""
-        end, checkpoint = self._end, self._state._checkpoint
+        end = self._end
+        checkpoint = self._state._checkpoint
         final = end.read_state() if end else b""
         lacks = [end is None, end is None or end.result is None, not final]
         lacks_end, lacks_result, lacks_state = allreduce_max(lacks, "hora.elastic.stage")
@@ -141,7 +145,8 @@ class TorchStageRecorder(StageRecorder):
         """Returns the serialized state, or None if its tensors exceed ``limit`` bytes."""
         if self._state._has_own_save:
             return super().dump_state(limit)
-        data, memory = self._contents.capture(), self._state._snapshot
+        data = self._contents.capture()
+        memory = self._state._snapshot
         if sum(tensor.nbytes for tensor in encode(data, "the state")[1]) > limit:
             return None
         last = next(iter(memory.commits()), None)
@@ -164,12 +169,14 @@ class TorchStageRecorder(StageRecorder):
 
         This rank loads its own last commit where it has one, and takes only the later changes.
         """
-        contents, memory = self._contents, self._state._snapshot
+        contents = self._contents
+        memory = self._state._snapshot
         commit = next((item for item in memory.commits() if item.key == key), None)
         if own := memory.load(commit) if commit else None:
             changes = without_paths(data, set(unchanged))
         else:
-            own, changes = contents.capture(), data
+            own = contents.capture()
+            changes = data
         has_tensors = bool(encode(changes, "the state")[1])
         if has_encoded_shards(changes) or (has_tensors and has_subsets(contents)):
             raise UsageError(

@@ -231,7 +231,8 @@ class TorchState(ObjectState):
         )
         if not all(rest[: len(present)]):
             return None
-        self._commits, self._serial = commits, serial
+        self._commits = commits
+        self._serial = serial
         # During a sync, the commit to resume from may occupy either of the shared buffers.
         is_shared = new_commits and self._group
         identical = replicated.addresses(rest[len(present) :]) if is_shared else None
@@ -252,7 +253,8 @@ class TorchState(ObjectState):
         """Writes the state to memory and, during a commit, to replicas and to disk."""
         if self._resumed_in is None and self._has_commits(of_any_stage=True):
             return  # the memory holds the commits of the process that this one replaces
-        data, agreement = self._contents.capture(self._positions), self._agreement
+        data = self._contents.capture(self._positions)
+        agreement = self._agreement
         wait_for_device()
         if agreement:
             self._contents.warn_of_new_keys(data)
@@ -300,8 +302,11 @@ class TorchState(ObjectState):
 
     def _start_over(self, stage: int) -> None:
         """Ignores the commits of earlier stages, and makes the next sync resume again."""
-        self._snapshot.stage, self._group = stage, 0
-        self._resumed_in, self._resumed, self._is_survivor = None, None, False
+        self._snapshot.stage = stage
+        self._group = 0
+        self._resumed_in = None
+        self._resumed = None
+        self._is_survivor = False
 
     def _take_launcher_memory(self) -> bool:
         """Moves the memory that survives this process to this state. Returns False if needless."""
@@ -319,7 +324,8 @@ class TorchState(ObjectState):
 
     def restore(self) -> None:
         """Restores the last commit that was saved completely."""
-        self._resumed, self._is_saved = None, False
+        self._resumed = None
+        self._is_saved = False
         for commit in self._snapshot.commits():
             if (data := self._snapshot.load(commit)) is not None:
                 data.pop(REPLICAS, None)
@@ -395,14 +401,16 @@ class TorchState(ObjectState):
 
     def _resume(self, *, is_resetting: bool) -> None:
         """Loads this rank's part of the commit to resume from, if it has one. Collective."""
-        contents, checkpoint = self._contents, self._checkpoint
+        contents = self._contents
+        checkpoint = self._checkpoint
         is_fresh = not self._has_commits()
         if self._resumed_in is None:
             contents.record_initial_state()
         if is_fresh:  # the script may have changed the state since the constructor saved it
             initial = Commit(0, 0, self._commits, runtime.rank(), runtime.size())
             self._snapshot.store(initial, contents.capture())
-        self._resumed_in, self._must_resume = reset_count(), False
+        self._resumed_in = reset_count()
+        self._must_resume = False
         if checkpoint is not None:
             checkpoint.wait()  # another rank may become the writer
         flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)
@@ -421,11 +429,15 @@ class TorchState(ObjectState):
             if checkpoint is not None:
                 checkpoint.protect_existing()
             raise
-        commit, statuses, self._stages.result = resumed.commit, resumed.statuses, resumed.result
+        commit = resumed.commit
+        statuses = resumed.statuses
+        self._stages.result = resumed.result
         self._stages.advance_to(resumed.stage)
         if commit.group:
             self._warn_of_loaders(resumed.data or {})
-        self._group, self._serial, self._commits = resumed.next_group, commit.serial, commit.number
+        self._group = resumed.next_group
+        self._serial = commit.serial
+        self._commits = commit.number
         self._any_checkpoint = any(item.has_checkpoint for item in statuses)
         if checkpoint is not None:
             checkpoint.resume_at(commit.number)
@@ -435,7 +447,8 @@ class TorchState(ObjectState):
         self._frozen = FrozenParameters()  # a replacement does not know which ones have changed
 
     def _load(self, resumed: Resumed, *, is_fresh: bool) -> None:
-        contents, commit = self._contents, resumed.commit
+        contents = self._contents
+        commit = resumed.commit
         sharded = [entry.name for entry in contents.entries() if entry.is_sharded]
         if sharded and commit.group and not (resumed.plan.is_exact or resumed.plan.is_resharded):
             held = sorted(resumed.plan.holders)

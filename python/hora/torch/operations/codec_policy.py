@@ -45,7 +45,8 @@ class LossScale:
 
     def __init__(self, scaler: torch.amp.GradScaler, process_set: int, prefix: str) -> None:
         """Tracks the operations named ``prefix*``, whose residuals must have the current scale."""
-        self._scaler, self._scale = scaler, scaler.get_scale()
+        self._scaler = scaler
+        self._scale = scaler.get_scale()
         self._operations = process_set, prefix
 
     def update(self) -> None:

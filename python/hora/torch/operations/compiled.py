@@ -76,7 +76,8 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
 ) -> list[torch.Tensor]:
     """Traces ``hora.torch.grouped_allreduce``."""
     reduction = _reduction(name, choose_op(op, average), prescale_factor, postscale_factor)
-    operator, set_id = torch.ops.hora.grouped_allreduce, _id_of(process_set)
+    operator = torch.ops.hora.grouped_allreduce
+    set_id = _id_of(process_set)
     return run_compressed(compression, tensors, lambda group: operator(group, *reduction, set_id))
 
 

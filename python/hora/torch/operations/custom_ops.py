@@ -43,7 +43,8 @@ def _load() -> str | None:
         connect = ctypes.CDLL(str(_LIBRARY)).hora_connect_torch_ops
     except (OSError, AttributeError) as error:
         return f"{_LIBRARY} cannot be loaded into PyTorch {torch.__version__}: {_explain(error)}"
-    connect.restype, connect.argtypes = ctypes.c_bool, [ctypes.c_void_p]
+    connect.restype = ctypes.c_bool
+    connect.argtypes = [ctypes.c_void_p]
     if not connect(_core.torch_ops_api()):
         return f"{_LIBRARY} is from another build; reinstall hora"
     return None
@@ -125,7 +126,8 @@ def _allgather_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
 
 def _reducescatter_context(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
     tensor, _, ctx.size, ctx.name, ctx.op, prescale, postscale, ctx.process_set = inputs
-    ctx.rows, ctx.factor = tensor.shape[0], prescale * postscale
+    ctx.rows = tensor.shape[0]
+    ctx.factor = prescale * postscale
 
 
 def _reducescatter_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:

@@ -135,7 +135,8 @@ def alltoall(
         handle = start_gathering(name, [sent], options, blocking=True)
         grad_name = f"{handle.name}.grad"
         result, received_splits = _with_counts(handle.wait()[0], splits)
-        rows, shape = received_splits.tolist(), tensor.shape
+        rows = received_splits.tolist()
+        shape = tensor.shape
 
         def gradient(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
             back, _ = alltoall(gradients[0], rows, grad_name, process_set, priority=priority)

@@ -28,7 +28,9 @@ class _Borrow:
     """A tensor that an operation uses, from submission until the handle is waited for."""
 
     def __init__(self, tensor: torch.Tensor, operation: str, is_written: bool) -> None:
-        self._tensor, self._operation, self._is_written = tensor, operation, is_written
+        self._tensor = tensor
+        self._operation = operation
+        self._is_written = is_written
         self._memory = _memory_of(tensor)
         self.copy = tensor.detach().clone()
         self._before = self.copy.clone()
@@ -42,7 +44,8 @@ class _Borrow:
 
     def release(self) -> None:
         """Copies an in-place result to the tensor. Raises ``UsageError`` if the tensor changed."""
-        tensor, advice = self._tensor, "wait for the handle first"
+        tensor = self._tensor
+        advice = "wait for the handle first"
         if _memory_of(tensor) != self._memory or tensor.shape != self._before.shape:
             raise self._error("was resized or reallocated during the operation", advice)
         if not any(bytes_of(tensor).equal(bytes_of(copy)) for copy in (self._before, self.copy)):
@@ -66,7 +69,9 @@ class _CheckedHandle(Handle[Any]):
         return super().__new__(cls, inner)
 
     def __init__(self, inner: Handle[Any], borrows: list[_Borrow], in_place: Any) -> None:
-        self._inner, self._borrows, self._in_place = inner, borrows, in_place
+        self._inner = inner
+        self._borrows = borrows
+        self._in_place = in_place
         with _lock:
             _in_use.update(borrows)
 
@@ -127,7 +132,8 @@ def _submit(  # noqa: PLR0917 - the core's signature
     tensors = list(inputs) if grouped else [inputs]
     if not all(map(_core.can_read, tensors)):
         return None
-    operation, in_place = op_label(options.kind, name), outputs is inputs
+    operation = op_label(options.kind, name)
+    in_place = outputs is inputs
     for tensor in tensors if options.kind in (ALLREDUCE, REDUCESCATTER) else ():
         _warn_unless_finite(tensor, operation)
     borrows = [_Borrow(tensor, operation, in_place) for tensor in tensors]

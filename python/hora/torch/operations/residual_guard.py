@@ -64,9 +64,11 @@ class ResidualGuard:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a result of ``state_dict``, or forgets all observations if ``state`` is empty."""
-        self._sums, self._is_stale = list(state.get("sums", ())), state.get("is_stale", False)
+        self._sums = list(state.get("sums", ()))
+        self._is_stale = state.get("is_stale", False)
         self._norms = deque(state.get("norms", ()), maxlen=_HISTORY_LENGTH)
-        self._accumulated, self._parts = set(self._parameters), []
+        self._accumulated = set(self._parameters)
+        self._parts = []
 
     def _check_norm(self) -> None:
         if not self._parts:

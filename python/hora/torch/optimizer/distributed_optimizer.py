@@ -243,11 +243,14 @@ class DistributedOptimizer(WrappedOptimizer):
         self._strategy = copy.copy(strategy)
         self._flags = _CallFlags()
         self._verified_in = -1
-        self._codec_size, self._keeps_codec = None, False
+        self._codec_size = None
+        self._keeps_codec = False
         self._replica_check = None
         process_set = settings.process_set
-        self._joins, self._follows_join = JoinWatcher(process_set), False
-        encoding, parameters = settings.encoding(names), parameters_of(self._inner)
+        self._joins = JoinWatcher(process_set)
+        self._follows_join = False
+        encoding = settings.encoding(names)
+        parameters = parameters_of(self._inner)
         set_id = self._set_id = encoding.op_options.process_set
         self._is_member = set_id == 0 or process_set.included()
         self._initial_groups = len(self._inner.param_groups)
@@ -445,7 +448,8 @@ class DistributedOptimizer(WrappedOptimizer):
 
         With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
         """
-        reducer, strategy = self._reducer, self._strategy
+        reducer = self._reducer
+        strategy = self._strategy
         self._flags.is_reducing = True
         try:
             self._sync_param_groups()
@@ -471,7 +475,8 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _reduce(self, place: Place, for_step: bool) -> bool:
         """Reduces the gradients if that is due on any rank, and returns whether it was."""
-        reducer, strategy = self._reducer, self._strategy
+        reducer = self._reducer
+        strategy = self._strategy
         may_defer = self._is_member and strategy.updates_parameters
         if self._is_member and strategy.reduces_gradients:
             is_synchronized = not self._flags.step_reduces
@@ -521,7 +526,8 @@ class DistributedOptimizer(WrappedOptimizer):
             self._strategy.after_join()
 
     def _check_replicas(self) -> None:
-        check, strategy = self._replica_check, self._strategy
+        check = self._replica_check
+        strategy = self._strategy
         if check is not None and self._settings.check_replicas and strategy.has_equal_replicas():
             check.step(strategy.replica_tensors, self._inner)
 
@@ -549,8 +555,10 @@ class DistributedOptimizer(WrappedOptimizer):
                 group["params"] = parameters_in(group)
         if reducer.matches(self._inner.param_groups):
             return
-        previous, current = reducer.parameters, parameters_of(self._inner)
-        previous_ids, current_ids = set(map(id, previous)), set(map(id, current))
+        previous = reducer.parameters
+        current = parameters_of(self._inner)
+        previous_ids = set(map(id, previous))
+        current_ids = set(map(id, current))
         new = [parameter for parameter in current if id(parameter) not in previous_ids]
         replaced = []
         for index, parameter in enumerate(previous):

@@ -88,14 +88,17 @@ class SplitCheck:
         With ``moves_state``, the caller gives separate memory to each tensor of the state.
         """
         self._moves_state = moves_state
-        self._optimizer, self._settings, self._fallback = optimizer, settings, fallback
+        self._optimizer = optimizer
+        self._settings = settings
+        self._fallback = fallback
         self._name = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
         self._has_warned = False
         self._is_in_whole_step = False
 
     def accepts_class(self) -> bool:
         """Returns whether the classes of the optimizer and its parameters are safe."""
-        optimizer, name = self._optimizer, self._name
+        optimizer = self._optimizer
+        name = self._name
         if isinstance(optimizer, optim.LBFGS):
             return self.reject(f"{name} needs all parameters at once", _CANNOT_DECLARE)
         if _is_wrapper(optimizer):
@@ -150,7 +153,8 @@ class SplitCheck:
 
     @functools.cached_property
     def _objection_to_declaration(self) -> str:
-        optimizer, name = self._optimizer, self._name
+        optimizer = self._optimizer
+        name = self._name
         is_unverified = type(optimizer) not in VERIFIED
         if is_unverified and combines_parameters(optimizer):
             return f"in a test, the step of {name} depended on other parameters or ranks"
@@ -201,7 +205,8 @@ def restricted_copy(
     vars(part).update(vars(optimizer), param_groups=list(groups))
     vars(part).update({name: OrderedDict() for name in _STEP_HOOK_TABLES})
     vars(part).pop("step", None)  # a scheduler's wrapper, which calls the original
-    attributes, options = dict(vars(part)), [dict(group) for group in groups]
+    attributes = dict(vars(part))
+    options = [dict(group) for group in groups]
     try:
         yield part
     finally:

@@ -71,7 +71,8 @@ class ReplicaCheck:
         total = checksums.total(wait=self.steps <= 2 or not self._is_aligned)
         bounds = [_UNKNOWN] * 2 if total is None else [total, -total]
         self.steps, high, low = self._maximum([self.steps, *bounds])
-        self._is_aligned, self._pending = True, self._pending if high == _UNKNOWN else None
+        self._is_aligned = True
+        self._pending = self._pending if high == _UNKNOWN else None
         if high in (_UNKNOWN, -low):
             return
         sums = checksums.tolist()

@@ -180,7 +180,8 @@ class GuardedParameters(list[torch.Tensor]):
 
     def __init__(self, original: list[torch.Tensor], before_read: Callable[[], None]) -> None:
         super().__init__(original)
-        self.original, self.before_read = original, before_read
+        self.original = original
+        self.before_read = before_read
 
     def __radd__(self, other: list[torch.Tensor]) -> list[torch.Tensor]:
         return other + self.copy()

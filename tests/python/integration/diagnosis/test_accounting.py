@@ -31,7 +31,8 @@ MIN_WAIT_S = on_rank.STEPS * on_rank.LATE_S / 4
 def ranks(request):
     if reason := unavailable_reason():
         pytest.skip(reason)
-    layout, variables = request.param, {"HORA_REPLACE_GLOO": "1"}
+    layout = request.param
+    variables = {"HORA_REPLACE_GLOO": "1"}
     with Network(len(layout)) as network, fork_ranks(network, layout, variables) as ranks:
         yield ranks
 

@@ -36,10 +36,8 @@ def horarun(*argv: str | Path) -> Iterator[subprocess.Popen[str]]:
 
 def test_timeouts_name_cycles_and_uneven_batches(tmp_path: Path) -> None:
     pytest.importorskip("torch")
-    script, dumps = (
-        Path(__file__).parents[2] / "support" / "hang_ranks.py",
-        f"TORCH_FR_DUMP_TEMP_FILE={tmp_path}/",
-    )
+    script = Path(__file__).parents[2] / "support" / "hang_ranks.py"
+    dumps = f"TORCH_FR_DUMP_TEMP_FILE={tmp_path}/"
     with horarun("-np", "3", "--replace-gloo", "-x", dumps, script) as job:
         output, _ = job.communicate(timeout=DEADLINE_S)
     assert job.returncode == 0, output

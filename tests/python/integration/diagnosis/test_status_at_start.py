@@ -54,7 +54,8 @@ class Start(NamedTuple):
     text: str  # a pattern for the warning and for the status on each host
 
 
-_SOCKET, _H1 = r"which must reach the Unix socket @\S+\. ", r"which must reach h1:296\d\d\. "
+_SOCKET = r"which must reach the Unix socket @\S+\. "
+_H1 = r"which must reach h1:296\d\d\. "
 _NO_RANK_0 = r"ranks 1-2 on h2 cannot reach rank 0 or its launcher at h1:296\d\d \(.*refused"
 _BARRIER = r"at the launcher's barrier\. Arrived: rank \d on (h2|h1; missing there: rank 1)\. "
 STARTS = [
@@ -147,7 +148,8 @@ def test_warning_and_status_name_the_late_rank_and_the_address(start, hosts, job
     if STARTS.index(start) not in jobs:
         pytest.skip("mpirun.openmpi is missing")
     folder, processes = jobs[STARTS.index(start)]
-    log, size = folder / "log", len(start.hosts)
+    log = folder / "log"
+    size = len(start.hosts)
     opening = rf"[Tt]he rendezvous of {size} ranks has waited \d+ s:? "
     wait_until(lambda: re.search(f"warning: {opening}", log.read_text()), str(log), DEADLINE_S)
     for host, rank in {host: n for n, host in enumerate(start.hosts) if n != start.late}.items():

@@ -56,7 +56,8 @@ def snapshot():
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 train()
 dist.destroy_process_group()
-before, kernels_before = snapshot(), kernels()
+before = snapshot()
+kernels_before = kernels()
 for entry in importlib.metadata.entry_points(group="torch.backends"):
     entry.load()()
 dist.init_process_group(os.environ["BACKEND"], store=dist.HashStore(), rank=0, world_size=1)

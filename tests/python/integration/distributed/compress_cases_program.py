@@ -106,7 +106,8 @@ def clipped_gradient_leaves_no_residual():
 @case
 def only_an_applied_step_leaves_a_residual():
     use("topk")
-    zeros, ones = torch.zeros(64, 64), torch.ones(64, 64)
+    zeros = torch.zeros(64, 64)
+    ones = torch.ones(64, 64)
     for wrap, values in ((ddp, [ones]), (ddp, [ones, zeros]), (horovod, [ones])):
         for is_applied in (False, True):
             model, optimizer = wrap()
@@ -122,7 +123,8 @@ def only_an_applied_step_leaves_a_residual():
 @case
 def auto_measures_once_in_the_constructor():
     use("auto")
-    measure, counts = auto_codec._measure, []
+    measure = auto_codec._measure
+    counts = []
 
     def favor_the_last(candidates):
         counts.append(len(candidates))

@@ -8,7 +8,9 @@ import torch
 import torch.distributed as dist
 from hora.torch.distributed import HoraProcessGroup
 
-folder, rank, address = sys.argv[1], int(sys.argv[2]), sys.argv[3]
+folder = sys.argv[1]
+rank = int(sys.argv[2])
+address = sys.argv[3]
 resolve = socket.getaddrinfo
 
 

@@ -14,7 +14,8 @@ def report(case, group):
 
 
 dist.init_process_group("gloo")
-rank, store = dist.get_rank(), dist.distributed_c10d._get_default_store()
+rank = dist.get_rank()
+store = dist.distributed_c10d._get_default_store()
 report("world", dist.group.WORLD)
 # Ranks with different security modes cannot form a group, and the error shows both modes.
 for backend, mode in (("gloo", "auth"), ("gloo", "tls"), ("hora", "auth")):

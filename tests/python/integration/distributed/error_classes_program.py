@@ -12,8 +12,11 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-backend, SHORT, LONG = sys.argv[1], timedelta(seconds=0.2), timedelta(seconds=60)
-x, children = torch.ones(4), []
+backend = sys.argv[1]
+SHORT = timedelta(seconds=0.2)
+LONG = timedelta(seconds=60)
+x = torch.ones(4)
+children = []
 
 
 def fork(function):
@@ -62,7 +65,8 @@ def with_peer(call, peer=signal.pause):
 
 def reduce_briefly(values, is_async):
     options = dist.AllreduceOptions()
-    options.timeout, options.asyncOp = SHORT, is_async
+    options.timeout = SHORT
+    options.asyncOp = is_async
     dist.group.WORLD.allreduce([values], options).wait()
 
 

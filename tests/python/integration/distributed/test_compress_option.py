@@ -45,7 +45,8 @@ def test_codec_applies_where_the_program_has_chosen_nothing():
     out, err = run_on_two_hosts(MODELS)
     assert out.count("a communication hook always divides by the initial size") == 2
     *found, automatic = reports(err)
-    used, unused = "use Int8 between hosts", "are not compressed, because "
+    used = "use Int8 between hosts"
+    unused = "are not compressed, because "
     assert [outcome for _, _, outcome in found] == [
         unused + "hora does not serve its process group. For Gloo, add --replace-gloo",
         unused + "it has its own communication hook",

@@ -48,7 +48,8 @@ def error_classes(backend):
 
 
 def test_errors_have_the_classes_of_gloo_and_of_hora():
-    on_gloo, on_hora = error_classes("gloo"), error_classes("hora")
+    on_gloo = error_classes("gloo")
+    on_hora = error_classes("hora")
     assert _EXPECTED.keys() - on_gloo.keys() == {"send timeout", "recv timeout", "mismatch"}
     for case, classes in on_gloo.items():
         assert classes[0] in on_hora[case], case

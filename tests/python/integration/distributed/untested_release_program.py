@@ -13,8 +13,10 @@ for entry in importlib.metadata.entry_points(group="torch.backends"):
     entry.load()()
 from hora.torch.distributed import HoraProcessGroup, factory  # noqa: E402
 
-rank, c10d = int(os.environ["RANK"]), dist.distributed_c10d
-register, find_spec = c10d._register_process_group, factory._group_spec
+rank = int(os.environ["RANK"])
+c10d = dist.distributed_c10d
+register = c10d._register_process_group
+find_spec = factory._group_spec
 
 
 def serves(group):
@@ -29,7 +31,8 @@ def fail(*_):
 
 
 def break_hora(when, ranks):
-    c10d._register_process_group, factory._group_spec = register, find_spec
+    c10d._register_process_group = register
+    factory._group_spec = find_spec
     if rank in ranks and when == "before the rendezvous":
         factory._group_spec = fail
     elif rank in ranks:

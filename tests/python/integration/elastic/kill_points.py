@@ -9,7 +9,8 @@ import sys
 
 import torch
 
-me, folder = os.environ["RANK"], sys.argv[1]
+me = os.environ["RANK"]
+folder = sys.argv[1]
 
 
 def reach(step):

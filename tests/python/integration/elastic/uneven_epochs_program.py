@@ -20,7 +20,8 @@ def train():
         time.sleep(0.01)
     reach("start")
     torch.manual_seed(hvd.rank())
-    shared, own = nn.Sequential(nn.Linear(8, 300), nn.Dropout(0.1)), nn.Linear(8, 1 + hvd.rank())
+    shared = nn.Sequential(nn.Linear(8, 300), nn.Dropout(0.1))
+    own = nn.Linear(8, 1 + hvd.rank())
     optimizers = [
         hvd.DistributedOptimizer(torch.optim.Adam(shared.parameters())),
         hvd.DistributedOptimizer(torch.optim.Adam(own.parameters()), process_set=own_set),
@@ -40,7 +41,8 @@ def train():
                 state.commit()
             hvd.join()
             hvd.broadcast_parameters(shared, 0)
-            state.epoch, state.batch = state.epoch + 1, 0
+            state.epoch = state.epoch + 1
+            state.batch = 0
             state.commit()
 
     run(state)

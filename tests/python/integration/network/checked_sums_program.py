@@ -18,7 +18,8 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 import bare as hvd
 from bare import ones
 
-folder, pattern = sys.argv[1], sys.argv[2].encode()
+folder = sys.argv[1]
+pattern = sys.argv[2].encode()
 hvd.init()
 rank, size = hvd.rank(), hvd.size()
 

@@ -18,7 +18,9 @@ pytestmark = pytest.mark.skipif(not find_tool("nft"), reason="needs nftables")
 DEADLINE_S = 90
 PORTS = range(20000, 20012)  # the documented size for a host with two ranks
 PORT_RANGE = f"{PORTS[0]}-{PORTS[-1]}"
-PUBLIC, PRIVATE = "10.77.0.3", "192.168.7.2"  # the addresses of h3
+# the addresses of h3
+PUBLIC = "10.77.0.3"
+PRIVATE = "192.168.7.2"
 _FIREWALL = f"""nft -f - <<END
 table inet firewall {{
   chain input {{

@@ -174,12 +174,14 @@ def test_unauthenticated_traffic_does_not_affect_the_job(
             }
         )
     )
-    before, steps = memory_kib(three), job.steps()
+    before = memory_kib(three)
+    steps = job.steps()
     argv = [sys.executable, unauthenticated_client.__file__, str(plan)]
     code, out, err = three.run("h3", argv, limit_s=DEADLINE_S)
     assert code == 0, err
     attacks = json.loads(out)
-    during, after = job.steps() - steps, memory_kib(three)
+    during = job.steps() - steps
+    after = memory_kib(three)
     job.wait_for_steps(job.steps() + 5)  # the job still makes progress
     output, results = job.finish()
     print(attacks, during, results, {pid: after[pid] - before[pid] for pid in before})

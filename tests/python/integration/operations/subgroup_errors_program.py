@@ -10,7 +10,8 @@ from hora.errors import ErrorReason, PeerFailedError, StallError
 
 dist.init_process_group("hora")
 rank = dist.get_rank()
-stalling, dying = dist.new_group([1, 2]), dist.new_group([1, 2])
+stalling = dist.new_group([1, 2])
+dying = dist.new_group([1, 2])
 
 if rank == 1:
     dist.distributed_c10d._set_pg_timeout(timedelta(seconds=1), stalling)

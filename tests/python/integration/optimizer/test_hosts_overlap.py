@@ -66,7 +66,8 @@ def test_random_loops_behave_as_without_overlap(ranks):
     def observations(results):
         return [result.observations for result in results]
 
-    repeating, raising = 0, 0
+    repeating = 0
+    raising = 0
     for seed in [*range(FIRST, FIRST + COUNT), RELOAD_WITH_OVERFLOW]:
         print(f"seed {seed}")
         expected = ranks.call(gradient_loops.run, seed, [False] * 3)

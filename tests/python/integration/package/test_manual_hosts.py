@@ -16,7 +16,8 @@ from manual_commands import check, prepare, shell
 DEADLINE_S = 100
 pytestmark = pytest.mark.cpu_bound
 PROGRAMS = Path(sys.executable).parent
-OVER_HOSTS, OVER_MPI = manual.commands("hosts"), manual.commands("mpi")
+OVER_HOSTS = manual.commands("hosts")
+OVER_MPI = manual.commands("mpi")
 # Settings that a user would keep in Open MPI's configuration file.
 OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",

@@ -108,7 +108,8 @@ class ReportingWorker:
 
 
 def test_elastic_ranks_get_the_variables_of_torchrun_and_horovod():
-    spec, logger = ElasticSpec(1, max_size=8), logging.getLogger(__name__)
+    spec = ElasticSpec(1, max_size=8)
+    logger = logging.getLogger(__name__)
     driver = ElasticDriver(ReportingWorker, lambda: {"a": 1, "b": 2}, spec, logger)
     environments = driver.run(ClusterTask.create(environment, [], {}, 8))
     check_variables(environments, ["a", "b", "b"], horovod=True)

@@ -79,7 +79,8 @@ def reports(out: str) -> list[dict]:
 def check_topology(received: list[dict], sizes: list[int]) -> None:
     positions = [(host, local) for host, size in enumerate(sizes) for local in range(size)]
     for rank, (host, local) in enumerate(positions):
-        assignment, env = received[rank]["assignment"], received[rank]["env"]
+        assignment = received[rank]["assignment"]
+        env = received[rank]["env"]
         assert received[rank]["host"] == f"h{host + 1}"
         assert (assignment["rank"], assignment["size"]) == (rank, len(positions))
         assert (assignment["local_rank"], assignment["local_size"]) == (local, sizes[host])

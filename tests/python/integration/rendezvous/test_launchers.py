@@ -209,7 +209,8 @@ def test_hosts_share_no_directory(hosts):
     ],
 )
 def test_launcher_runs_program(name, program, hosts, folder, request):
-    launcher, env = LAUNCHERS[name], {**AS_ROOT, "OMP_NUM_THREADS": "1"}
+    launcher = LAUNCHERS[name]
+    env = {**AS_ROOT, "OMP_NUM_THREADS": "1"}
     if launcher.commands in (srun, horarun_slurm):
         env |= request.getfixturevalue("slurm_environment")
     if program == "cpp":

@@ -43,7 +43,8 @@ def mpirun(
     hosts: Hosts, mpi: str, program: list[str], places: str = "h1:2,h2:1"
 ) -> tuple[int, str]:
     """Runs three ranks, and returns the exit status and the output."""
-    command, ssh = shutil.which(MPIS[mpi][0]), str(hosts.ssh_script())
+    command = shutil.which(MPIS[mpi][0])
+    ssh = str(hosts.ssh_script())
     if command is None:
         pytest.skip(f"{MPIS[mpi][0]} is missing")
     if mpi.startswith("mpich"):

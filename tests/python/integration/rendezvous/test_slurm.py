@@ -126,7 +126,8 @@ def test_cyclic_distribution_works(slurm, tmp_path, rank_env):
 @pytest.mark.cpu_bound
 def test_the_batch_script_of_the_examples(slurm, tmp_path, rank_env):
     pytest.importorskip("sklearn")
-    output, root = tmp_path / "output", Path(__file__).parents[4]
+    output = tmp_path / "output"
+    root = Path(__file__).parents[4]
     rank_env |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     argv = ("sbatch", "--parsable", "--overcommit", f"--chdir={root}", f"--output={output}")
     code, out, err = slurm.run(*argv, "examples/slurm.sbatch", "--epochs", "1", env=rank_env)

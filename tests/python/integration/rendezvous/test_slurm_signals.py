@@ -33,9 +33,12 @@ if rank == "0":
     pathlib.Path("saved").touch()
 sys.exit(143)
 """
-SRUN, ELASTIC, LOCAL = "--slurm", "--slurm --min-np 2", "-np 2"
+SRUN = "--slurm"
+ELASTIC = "--slurm --min-np 2"
+LOCAL = "-np 2"
 # What precedes horarun in the batch script. Without one of these, SIGTERM ends the shell.
-EXEC, TRAP = "exec", "trap : TERM;"
+EXEC = "exec"
+TRAP = "trap : TERM;"
 
 
 @pytest.fixture(scope="module", params=["pgid", pytest.param("linuxproc", marks=slow)])

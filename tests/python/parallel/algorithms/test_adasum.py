@@ -112,8 +112,10 @@ def backward(model):
 
 
 def test_step_is_local_and_updates_are_combined(engine, hvd):
-    model, reference = network(), network()
-    optimizer, plain = adasum_adam(hvd, model), torch.optim.Adam(reference.parameters(), lr=0.1)
+    model = network()
+    reference = network()
+    optimizer = adasum_adam(hvd, model)
+    plain = torch.optim.Adam(reference.parameters(), lr=0.1)
     assert isinstance(optimizer, hvd.DistributedOptimizer)
     for _ in range(2):
         for m, o in ((model, optimizer), (reference, plain)):

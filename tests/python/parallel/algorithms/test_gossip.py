@@ -162,7 +162,8 @@ def test_ranks_outside_the_process_set_step_locally(hvd, name):
 @pytest.mark.ranks(4)
 def test_heterogeneous_data_converges_to_the_global_optimum(hvd):
     """Plain mixing without push-sum converges to another point."""
-    ridge, steps = Ridge(hvd.size()), 300
+    ridge = Ridge(hvd.size())
+    steps = 300
     rates = [1 / (3 * ridge.smoothness * (1 + step / 100)) for step in range(steps)]
     weight = nn.Parameter(torch.zeros_like(ridge.best))
     optimizer = wrapped(hvd, weight, topology=unbalanced)
@@ -172,7 +173,8 @@ def test_heterogeneous_data_converges_to_the_global_optimum(hvd):
         optimizer.step()
     optimizer.flush()
     assert ridge.excess(weight.detach()) <= 1e-4
-    uncorrected, mixing = torch.zeros_like(ridge.targets), matrix_of(unbalanced, hvd.size())
+    uncorrected = torch.zeros_like(ridge.targets)
+    mixing = matrix_of(unbalanced, hvd.size())
     for rate in rates:
         uncorrected -= rate * (ridge.hessians @ uncorrected - ridge.targets)
         uncorrected = torch.tensordot(mixing, uncorrected, 1)

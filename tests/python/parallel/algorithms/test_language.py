@@ -11,7 +11,10 @@ from torch.nn.functional import cross_entropy
 
 pytestmark = [pytest.mark.ranks(4), pytest.mark.slow]
 
-STEPS, BATCH, LENGTH, WIDTH = 300, 16, 64, 64
+STEPS = 300
+BATCH = 16
+LENGTH = 64
+WIDTH = 64
 
 
 @functools.cache

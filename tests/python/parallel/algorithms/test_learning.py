@@ -21,7 +21,10 @@ from torch.nn.functional import cross_entropy
 
 pytestmark = pytest.mark.ranks(4)
 
-SEEDS, STEPS, BATCH, TEST_SIZE = 10, 300, 32, 450
+SEEDS = 10
+STEPS = 300
+BATCH = 32
+TEST_SIZE = 450
 SIZES = 64, 128, 64, 10
 
 

@@ -64,7 +64,8 @@ def test_updates_are_weighted_by_their_samples(hvd):
 def test_steps_during_an_overlapped_exchange_are_kept(hvd):
     weight = nn.Parameter(torch.zeros(2))
     optimizer = wrapped(hvd, weight, every=3, overlap=1)
-    local, mean = hvd.rank() + 1.0, (hvd.size() + 1) / 2
+    local = hvd.rank() + 1.0
+    mean = (hvd.size() + 1) / 2
     for _ in range(4):
         step(optimizer, weight, local)
     torch.testing.assert_close(weight.detach(), torch.full((2,), -3 * mean - local))

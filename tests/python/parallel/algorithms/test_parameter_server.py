@@ -168,7 +168,8 @@ def test_overflowed_gradients_are_left_out(hvd, push):
 def test_state_dict_includes_the_servers_state(hvd, make):
     training = Training(hvd, make, hvd.ParameterServer(servers=2))
     training.run(5)
-    state, model = training.optimizer.state_dict(), training.model.state_dict()
+    state = training.optimizer.state_dict()
+    model = training.model.state_dict()
     model = {name: value.clone() for name, value in model.items()}
     expected = training.run(5)
     resumed = Training(hvd, make, hvd.ParameterServer(servers=1))

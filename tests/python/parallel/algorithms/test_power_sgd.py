@@ -23,7 +23,8 @@ def same_on_all_ranks(hvd, tensor):
 
 def gradient(rank, low_rank):
     """Returns a rank's gradient: of rank 2 in a subspace common to all ranks, or random."""
-    common, own = torch.Generator().manual_seed(1), torch.Generator().manual_seed(2 + rank)
+    common = torch.Generator().manual_seed(1)
+    own = torch.Generator().manual_seed(2 + rank)
     if not low_rank:
         return torch.randn(30, 20, generator=own)
     left, right = torch.randn(30, 2, generator=common), torch.randn(2, 20, generator=common)

@@ -92,10 +92,13 @@ class Network(nn.Module):
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.first, self.second, self.tied = nn.Linear(7, 30), nn.Linear(30, 30), nn.Linear(30, 30)
+        self.first = nn.Linear(7, 30)
+        self.second = nn.Linear(30, 30)
+        self.tied = nn.Linear(30, 30)
         self.tied.weight = self.second.weight
         self.transposed = nn.Parameter(torch.randn(5, 30).T / 5)
-        self.gain, self.rare = nn.Parameter(torch.tensor(1.0)), nn.Parameter(torch.ones(5))
+        self.gain = nn.Parameter(torch.tensor(1.0))
+        self.rare = nn.Parameter(torch.ones(5))
 
     def forward(self, rank, step):
         inputs = torch.randn(4, 7, generator=torch.Generator().manual_seed(100 * step + rank))
@@ -108,12 +111,15 @@ class Training:
     """A network with two parameter groups and a scheduler; sharded, or plain on all the data."""
 
     def __init__(self, make=ADAMW, *, is_sharded=True, ranks=None, algorithm=None, **options):
-        self.model, self.steps = Network(), 0
+        self.model = Network()
+        self.steps = 0
         parameters = list(self.model.parameters())
         self.inner = make([{"params": parameters[:4]}, {"params": parameters[4:], "lr": 0.005}])
-        self.optimizer, self.ranks = self.inner, ranks or range(hvd.size())
+        self.optimizer = self.inner
+        self.ranks = ranks or range(hvd.size())
         if is_sharded:
-            named, algorithm = self.model.named_parameters(), algorithm or hvd.ShardedUpdate()
+            named = self.model.named_parameters()
+            algorithm = algorithm or hvd.ShardedUpdate()
             options.setdefault("independent_parameters", make is CountingLars)
             self.optimizer = hvd.DistributedOptimizer(
                 self.inner, named, algorithm=algorithm, **options
@@ -218,7 +224,8 @@ def test_sparse_gradients_and_lbfgs_match_allreduce(make):
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("name", ["AdamW", "Adafactor"])
 def test_each_element_is_updated_by_one_rank_of_each_host(name, monkeypatch):
-    training, counts = Training(OPTIMIZERS[name]).run(1), []
+    training = Training(OPTIMIZERS[name]).run(1)
+    counts = []
     init_group = type(training.inner)._init_group
 
     def counting_init_group(optimizer, group, *lists):
@@ -300,7 +307,8 @@ def test_frozen_unused_and_added_parameters_match_one_process():
 def test_clipping_with_grad_scaler_matches_one_process():
     trainings = pair(OPTIMIZERS["AdamW, fused"])
     for training in trainings:
-        optimizer, scaler = training.optimizer, torch.amp.GradScaler("cpu", growth_interval=2)
+        optimizer = training.optimizer
+        scaler = torch.amp.GradScaler("cpu", growth_interval=2)
         for step in range(5):
             optimizer.zero_grad()
             losses = [training.model(rank, step) for rank in training.ranks]
@@ -314,7 +322,8 @@ def test_clipping_with_grad_scaler_matches_one_process():
 
 
 def test_closure_and_step_hooks_run_once_and_see_averaged_gradients():
-    trainings, seen = pair(), ([], [])
+    trainings = pair()
+    seen = ([], [])
     for training, norms in zip(trainings, seen, strict=True):
         weight = training.model.first.weight
 
@@ -409,7 +418,8 @@ def test_remaining_ranks_take_over_the_shares_of_ranks_that_join():
     last = hvd.join()
     hvd.broadcast_parameters(training.model, last)
     hvd.broadcast_optimizer_state(training.optimizer, last)
-    training.steps, reference.ranks = reference.steps, range(hvd.size())
+    training.steps = reference.steps
+    reference.ranks = range(hvd.size())
     assert_matches(training.run(2), reference.run(2))
 
 
@@ -521,7 +531,8 @@ def test_parameters_with_the_same_memory_are_both_updated():
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize("before_step", [None, clip])
 def test_gradients_are_valid_after_the_step_and_can_be_kept(before_step, set_to_none, name):
-    trainings, kept = pair(OPTIMIZERS[name], backward_passes_per_step=2), ([], [])
+    trainings = pair(OPTIMIZERS[name], backward_passes_per_step=2)
+    kept = ([], [])
     for training, history in zip(trainings, kept, strict=True):
         for step in range(5):
             training.run(1, 2, before_step=before_step, set_to_none=set_to_none)
@@ -535,7 +546,8 @@ def test_gradients_are_valid_after_the_step_and_can_be_kept(before_step, set_to_
 def test_flat_buffer_of_the_script_keeps_receiving_the_gradients():
     buffers = []
     for training in pair():
-        weight, flat = training.model.second.weight, torch.zeros(1000)
+        weight = training.model.second.weight
+        flat = torch.zeros(1000)
         weight.grad = flat[:900].view_as(weight)
         training.run(3, set_to_none=False)
         buffers.append(flat)
@@ -609,8 +621,11 @@ def test_host_stores_parameters_and_state_once(monkeypatch):
     gc.collect()
     before = total_bytes()
     model = nn.ParameterList(torch.ones(1 << 20) for _ in range(3))
-    weight, frozen, other = model[0], model[1].requires_grad_(False), model[2].requires_grad_(False)
-    inner, algorithm = ADAMW([weight, frozen]), hvd.ShardedUpdate()
+    weight = model[0]
+    frozen = model[1].requires_grad_(False)
+    other = model[2].requires_grad_(False)
+    inner = ADAMW([weight, frozen])
+    algorithm = hvd.ShardedUpdate()
     optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), algorithm=algorithm)
     for step in range(5):
         optimizer.zero_grad()
@@ -656,11 +671,13 @@ def step_with_ones(parameters):
 def test_parameters_in_a_mapped_checkpoint_are_shared(reload, tmp_path):
     if not hvd.is_homogeneous() or hvd.local_size() == 1:
         pytest.skip("a host has a single rank")
-    path, sizes = tmp_path / "model", {"a": 10, "b": 1 << 20, "c": 10, "kept": 5000}
+    path = tmp_path / "model"
+    sizes = {"a": 10, "b": 1 << 20, "c": 10, "kept": 5000}
     tensors = reload({name: torch.ones(size) for name, size in sizes.items()}, path)
     for tensor in tensors.values():
         tensor.add_(2)  # copies the pages, as a broadcast does
-    weight, aliased = nn.Parameter(tensors.pop("b")), nn.Parameter(tensors["kept"])
+    weight = nn.Parameter(tensors.pop("b"))
+    aliased = nn.Parameter(tensors["kept"])
     step_with_ones([weight, aliased])
     assert is_mapped(weight)
     assert copied_bytes(path) < weight.nbytes / 10
@@ -682,8 +699,11 @@ def test_frozen_parameters_keep_the_values_of_their_rank():
     model = nn.ParameterList(
         [torch.ones(100), torch.ones(100), torch.full([100], hvd.rank() + 1.0)]
     )
-    weight, equal, own = model[0], model[1].requires_grad_(False), model[2].requires_grad_(False)
-    inner, algorithm = optim.SGD([weight], 0.1), hvd.ShardedUpdate()
+    weight = model[0]
+    equal = model[1].requires_grad_(False)
+    own = model[2].requires_grad_(False)
+    inner = optim.SGD([weight], 0.1)
+    algorithm = hvd.ShardedUpdate()
     optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), algorithm=algorithm)
     for step in range(1, 6):
         weight.grad = torch.ones(100)
@@ -734,7 +754,8 @@ ALIASES = {
 @pytest.mark.parametrize("moment", ["before the first step", "after a step", "after a load"])
 @pytest.mark.parametrize("make_alias", ALIASES.values(), ids=ALIASES)
 def test_alias_of_the_state_follows_it_and_changes_it(make_alias, moment):
-    trainings, aliases = pair(OPTIMIZERS["Adagrad"]), []
+    trainings = pair(OPTIMIZERS["Adagrad"])
+    aliases = []
     for training in trainings:
         optimizer = training.run(moment != "before the first step").optimizer
         if moment == "after a load":
@@ -893,7 +914,8 @@ def interrupted_by(handler):
 @pytest.mark.parametrize("caller", ["signal handler", "thread"])
 def test_optimizer_is_complete_at_any_point_of_a_step(caller, name):
     training, reference = (each.run(2) for each in pair(OPTIMIZERS[name]))
-    optimizer, seen = training.optimizer, set()
+    optimizer = training.optimizer
+    seen = set()
 
     def describe():
         states = optimizer.state_dict()["state"].items()
@@ -914,9 +936,12 @@ def test_optimizer_is_complete_at_any_point_of_a_step(caller, name):
 @contextmanager
 def thread_in_native_call(*, is_sleeping):
     """Runs a thread that stays in one call without the GIL, as it does during an operator."""
-    libc, spin_lock, lock = ctypes.CDLL(None), ctypes.c_int(), threading.Lock()
+    libc = ctypes.CDLL(None)
+    spin_lock = ctypes.c_int()
+    lock = threading.Lock()
     libc.pthread_spin_init(ctypes.byref(spin_lock), 0)
-    acquire, release = lock.acquire, lock.release
+    acquire = lock.acquire
+    release = lock.release
     if not is_sleeping:
         acquire = partial(libc.pthread_spin_lock, ctypes.byref(spin_lock))
         release = partial(libc.pthread_spin_unlock, ctypes.byref(spin_lock))
@@ -959,7 +984,8 @@ def test_replaced_storage_stays_readable_for_other_threads(monkeypatch, is_sleep
 @pytest.mark.usefixtures("other_thread")
 @pytest.mark.parametrize("is_held", [True, False])
 def test_replaced_storage_of_a_gradient_is_kept_only_if_the_gradient_is_held(is_held):
-    gradients, storages = [], []
+    gradients = []
+    storages = []
 
     def hold(parameter):  # as a thread does while it computes a norm
         gradients.append(parameter.grad if is_held else None)
@@ -1010,7 +1036,8 @@ class TestMisuse:
             training.run(1)
 
     def test_state_that_one_rank_loaded_warns(self):
-        training, other = Training(), Training().run(1)
+        training = Training()
+        other = Training().run(1)
         if hvd.rank() == 0:
             saved = other.optimizer.state_dict()["state"]
             training.optimizer.load_state_dict(training.optimizer.state_dict() | {"state": saved})

@@ -19,7 +19,11 @@ PACKAGES = (
     "asyncio", "ctypes", "email", "http", "idlelib", "importlib",
     "logging", "multiprocessing", "tkinter", "unittest", "urllib", "xml",
 )  # fmt: skip
-VOCABULARY, LENGTH, WIDTH, EPOCHS, BATCH = 10_000, 48, 64, 3, 64
+VOCABULARY = 10_000
+LENGTH = 48
+WIDTH = 64
+EPOCHS = 3
+BATCH = 64
 
 
 def texts_of(package):
@@ -42,7 +46,8 @@ def texts_of(package):
 @functools.cache
 def corpus():
     """Returns (token IDs, labels) for the training set and for the test set."""
-    rng, texts = random.Random(0), []
+    rng = random.Random(0)
+    texts = []
     for label, package in enumerate(PACKAGES):
         found = list(texts_of(package))
         texts += [(words, label) for words in rng.sample(found, min(1500, len(found)))]
@@ -99,7 +104,8 @@ def accuracy(hvd, **options):
 
 @pytest.mark.timeout(600)
 def test_int8_keeps_the_accuracy(hvd):
-    exact, coded = accuracy(hvd), accuracy(hvd, compression=hvd.Int8(inside_hosts=True))
+    exact = accuracy(hvd)
+    coded = accuracy(hvd, compression=hvd.Int8(inside_hosts=True))
     hvd.print_rank0(f"texts: {exact:.1f} %, with Int8 {coded:.1f} %")
     assert exact >= 82
     assert coded >= exact - 1

@@ -10,7 +10,8 @@ import torch
 from hora.errors import UsageError
 from torch import nn
 
-BATCH, STEPS = 4, 30
+BATCH = 4
+STEPS = 30
 
 
 @pytest.fixture

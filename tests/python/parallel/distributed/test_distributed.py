@@ -36,7 +36,8 @@ def size():
 def test_every_reduction(rank, size, op, dtype):
     values = torch.full((2, 3), rank % 2 + 1.0).to(dtype)
     dist.all_reduce(values, op=getattr(ReduceOp, op))
-    ones, twos = (size + 1) // 2, size // 2
+    ones = (size + 1) // 2
+    twos = size // 2
     total = ones + 2 * twos
     average = total / size if dtype.is_floating_point else total // size
     expected = {"SUM": total, "AVG": average, "PRODUCT": 2**twos, "MIN": 1, "MAX": min(size, 2)}
@@ -122,7 +123,8 @@ def test_inputs_may_alias_outputs(rank, size, count, shift):
 @pytest.mark.depends_on_backend
 def test_results_are_written_without_a_copy(rank, size, monkeypatch):
     monkeypatch.delattr("hora.torch.distributed.staging.fill")
-    whole, other = torch.full((size,), rank), torch.full((size,), -1)
+    whole = torch.full((size,), rank)
+    other = torch.full((size,), -1)
     dist.all_gather_into_tensor(whole, whole[rank : rank + 1])
     dist.all_to_all_single(other, whole)
     assert (whole.tolist(), other.tolist()) == (list(range(size)), [rank] * size)
@@ -349,7 +351,8 @@ def test_split_group(rank, size):
 def test_split_group_numbers_the_members_as_pytorch_does(request, rank, size, parent):
     ranks = list(reversed(range(size)))
     parent_group = request.getfixturevalue("switched") if parent == "switched" else None
-    group, gathered = dist.split_group(parent_group, [ranks]), torch.empty(size)
+    group = dist.split_group(parent_group, [ranks])
+    gathered = torch.empty(size)
     dist.all_gather_into_tensor(gathered, torch.tensor([float(rank)]), group)
     expected = ranks if torch.__version__ >= "2.14" else sorted(ranks)
     assert gathered.tolist() == dist.get_process_group_ranks(group) == expected
@@ -376,15 +379,19 @@ def test_changed_timeout_takes_effect(rank, size):
 def test_backend_has_every_method_of_its_base_class(rank, size):
     """Calls each backend method with its options and expects a Work."""
     group = dist.new_group()
-    backend, store = dist.get_backend_impl(group), group.get_group_store()
+    backend = dist.get_backend_impl(group)
+    store = group.get_group_store()
     assert isinstance(backend, dist.BackendBase) and backend.name() == "hora"
-    ones, ranks = torch.ones(size), torch.arange(size, dtype=torch.float32)
+    ones = torch.ones(size)
+    ranks = torch.arange(size, dtype=torch.float32)
 
     def done(method, *arguments):
         work = getattr(backend, method)(*arguments)
         assert isinstance(work, dist.Work) and work.wait(timedelta(seconds=30))
 
-    values, whole, part = ones.clone(), torch.empty(size), torch.empty(1)
+    values = ones.clone()
+    whole = torch.empty(size)
+    part = torch.empty(1)
     local = torch.tensor([float(rank)])
     for method in ("allreduce", "allreduce_coalesced", "allreduce_sparse"):
         done(method, [values], c10d.AllreduceOptions())
@@ -478,7 +485,8 @@ def test_codecs_under_ddp(rank, size):
             optimizer.step()
         return torch.cat([parameter.detach().flatten() for parameter in inner.parameters()])
 
-    exact, rounded = trained(None), trained({"^0": Int8(inside_hosts=True)})
+    exact = trained(None)
+    rounded = trained({"^0": Int8(inside_hosts=True)})
     torch.testing.assert_close(rounded, exact, atol=0.01, rtol=0)
     assert size == 1 or not torch.equal(rounded, exact)
     gathered = [torch.empty_like(rounded) for _ in range(size)]

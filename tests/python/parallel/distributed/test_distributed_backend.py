@@ -139,7 +139,8 @@ def test_split_that_interleaves_the_hosts_uses_hora(monkeypatch):
     size = dist.get_world_size()
     place_on_hosts(monkeypatch, dist.get_rank(), size)
     ranks = [*range(0, size, 2), *range(1, size, 2)]
-    group, gathered = dist.split_group(new_switched_group(), [ranks]), torch.empty(size)
+    group = dist.split_group(new_switched_group(), [ranks])
+    gathered = torch.empty(size)
     assert type(dist.get_backend_impl(group)).__module__.startswith("hora.")
     dist.all_gather_single(gathered, torch.tensor([float(dist.get_rank())]), group)
     assert gathered.tolist() == ranks

@@ -161,7 +161,8 @@ def test_ranks_that_state_different_arguments_fail(rank, size, call):
 @pytest.mark.depends_on_size
 @pytest.mark.depends_on_backend
 def test_ranks_that_all_send_get_their_mismatch_from_the_next_all_reduce(rank, size):
-    own, total = full(rank), full(1)
+    own = full(rank)
+    total = full(1)
 
     def broadcast_and_reduce():
         try:
@@ -179,7 +180,8 @@ def test_ranks_that_all_send_get_their_mismatch_from_the_next_all_reduce(rank, s
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("name", ["gather", "reduce"])
 def test_sender_does_not_wait_for_another_sender(rank, size, name):
-    values, outputs = full(rank + 1), zeros(size) if rank == 0 else None
+    values = full(rank + 1)
+    outputs = zeros(size) if rank == 0 else None
     if rank == 2:
         dist.recv(full(0), 1)
     dist.gather(values, outputs, 0) if name == "gather" else dist.reduce(values, 0)
@@ -203,7 +205,8 @@ def test_sender_may_run_far_ahead(rank, size):
 @pytest.mark.depends_on_backend
 def test_shapes_may_differ_if_the_sizes_are_equal(rank, size):
     shape = (2, 3) if rank else (6,)
-    values, total = torch.ones(shape), float(size)
+    values = torch.ones(shape)
+    total = float(size)
     dist.all_reduce(values)
     dist.broadcast(values.t() if rank else values, 0)
     outputs = [torch.zeros(3, 2) for _ in range(size)]
@@ -227,7 +230,8 @@ def test_roots_of_a_subgroup_are_global_ranks(rank, size):
 
 
 def test_short_forms(pg, rank, size):
-    ranks, last = list(range(size)), size - 1
+    ranks = list(range(size))
+    last = size - 1
 
     def result(work):
         work.wait()
@@ -264,7 +268,8 @@ def test_short_forms(pg, rank, size):
 @pytest.mark.depends_on_backend
 def test_lists_of_several_tensors_match_gloo(pg, rank, size):
     def results(group):
-        summed, sent = [full(rank), full(10)], [full(rank), full(rank + 5)]
+        summed = [full(rank), full(10)]
+        sent = [full(rank), full(rank + 5)]
         options = c10d.BroadcastOptions()
         options.rootRank = options.rootTensor = 1
         gathered = [zeros(2 * size), zeros(2 * size)]
@@ -281,7 +286,8 @@ def test_lists_of_several_tensors_match_gloo(pg, rank, size):
 @pytest.mark.depends_on_size
 @pytest.mark.parametrize("async_ops", [False, True])
 def test_coalescing_with_a_device(pg, rank, size, async_ops):
-    summed, sent = full(1), full(rank)
+    summed = full(1)
+    sent = full(rank)
     with dist._coalescing_manager(pg, torch.device("cpu"), async_ops) as manager:
         dist.broadcast(sent, size - 1, async_op=True)
         dist.all_reduce(summed)
@@ -315,14 +321,16 @@ def test_invalid_tag_is_rejected(pg, rank, size):
 @pytest.mark.depends_on_size
 @pytest.mark.parametrize("backend", ["hora", "gloo"])
 def test_functional_forms(rank, size, backend):
-    group, ops = dist.new_group(backend=backend), torch.ops._c10d_functional
+    group = dist.new_group(backend=backend)
+    ops = torch.ops._c10d_functional
     whole = ops.all_gather_into_tensor_out(full(rank, 1), size, group.group_name, out=full(0, size))
     assert ops.wait_tensor(whole).tolist() == list(range(size))
     if hasattr(ops, "reduce_scatter_tensor_out"):
         part = ops.reduce_scatter_tensor_out(whole, "sum", size, group.group_name, out=full(0, 1))
         assert ops.wait_tensor(part).item() == rank * size
     if hasattr(ops, "batch_p2p_ops") and backend == "hora":  # on Gloo, a send stays registered
-        peers, received = [(rank + 1) % size, (rank - 1) % size], full(-1)
+        peers = [(rank + 1) % size, (rank - 1) % size]
+        received = full(-1)
         tensors = [full(rank), received]
         for each in ops.batch_p2p_ops(["isend", "irecv"], peers, [0, 0], tensors, group.group_name):
             ops.wait_tensor(each)
@@ -351,7 +359,9 @@ def test_autograd_and_autocast_do_not_see_collectives(rank, size):
 def test_outputs_are_written_without_a_wait(hvd, rank, size):
     def start():
         lists = [zeros(size), [strided() for _ in range(size)], zeros(size), zeros(size)]
-        part, bits, message = full(0), torch.tensor([int(rank == 1)]), strided()
+        part = full(0)
+        bits = torch.tensor([int(rank == 1)])
+        message = strided()
         dist.all_gather(lists[0], full(1), async_op=True)
         dist.all_gather(lists[1], full(1), async_op=True)
         dist.all_to_all(lists[2], [full(1)] * size, async_op=True)
@@ -371,7 +381,8 @@ def test_outputs_are_written_without_a_wait(hvd, rank, size):
 @pytest.mark.depends_on_backend
 def test_waiting_for_the_last_collective_completes_the_earlier_ones(hvd, size):
     """DeepSpeed ZeRO-3 waits only for its last handle."""
-    large, columns = torch.zeros(size << 22), [strided() for _ in range(size)]
+    large = torch.zeros(size << 22)
+    columns = [strided() for _ in range(size)]
 
     def start():
         dist.all_gather_into_tensor(large, torch.ones(1 << 22), async_op=True)
@@ -437,7 +448,8 @@ def test_cpp_code_sees_the_error_of_a_future(hvd, rank):
 @pytest.mark.depends_on_size
 def test_ddp_join_divides_by_the_ranks_that_have_data(rank, size):
     layer = torch.nn.Linear(1, 1, bias=False)
-    model, gradients = DistributedDataParallel(layer), []
+    model = DistributedDataParallel(layer)
+    gradients = []
     with model.join(divide_by_initial_world_size=False):
         for _ in range(1 + (rank == 0)):
             layer.zero_grad()

@@ -151,7 +151,8 @@ def _(group, name):
 
 @method("gather", "gather_single", "gather_into_tensor")
 def _(group, name):
-    output, options = torch.zeros(group.size(), 2), rooted(c10d.GatherOptions())
+    output = torch.zeros(group.size(), 2)
+    options = rooted(c10d.GatherOptions())
     if name == "gather" or is_gloo(group):  # Gloo has only the list form
         group.gather([list(output)] if group.rank() == 1 else [], [rows(group)[0]], options).wait()
     else:
@@ -161,14 +162,16 @@ def _(group, name):
 
 @method("scatter")
 def _(group, name):
-    outputs, inputs = [torch.zeros(2)], [list(rows(group))] if group.rank() == 1 else []
+    outputs = [torch.zeros(2)]
+    inputs = [list(rows(group))] if group.rank() == 1 else []
     group.scatter(outputs, inputs, rooted(c10d.ScatterOptions())).wait()
     return outputs
 
 
 @method("send", "recv", "recv_anysource")
 def _(group, name):
-    (source, destination), outputs = neighbors(group), [torch.zeros(2)]
+    source, destination = neighbors(group)
+    outputs = [torch.zeros(2)]
     work = group.recv(outputs, source, 5) if name == "recv" else group.recv_anysource(outputs, 5)
     group.send([rows(group)[0]], destination, 5).wait()
     work.wait()
@@ -178,7 +181,8 @@ def _(group, name):
 @method("barrier", "monitored_barrier")
 def _(group, name):
     """Returns how many ranks have arrived when the barrier completes."""
-    store, key = group.get_group_store(), f"arrived at {name}"
+    store = group.get_group_store()
+    key = f"arrived at {name}"
     store.add(key, 1)
     if work := getattr(group, name)(timeout=TIMEOUT):
         work.wait()
@@ -223,7 +227,8 @@ if not IS_LEGACY:
         "register_pre_hook", "unregister_pre_hook", "register_post_hook", "unregister_post_hook"
     )
     def _(group, name):
-        register, seen = name.removeprefix("un"), []
+        register = name.removeprefix("un")
+        seen = []
         getattr(group, register)(57, lambda call: seen.append((call.name, call.async_op)))
         group.allreduce([rows(group)]).wait()
         getattr(group, f"un{register}")(57)
@@ -240,7 +245,8 @@ def _(group, name):
 @method("group_name", "group_desc", "_set_group_name", "_set_group_desc")
 def _(group, name):
     attribute = name.removeprefix("_set_")
-    before, setter = getattr(group, attribute), getattr(group, f"_set_{attribute}")
+    before = getattr(group, attribute)
+    setter = getattr(group, f"_set_{attribute}")
     setter("label")
     label = getattr(group, attribute)
     setter(before)
@@ -249,7 +255,8 @@ def _(group, name):
 
 @method("_get_backend", "get_backend")
 def _(group, name):
-    backend, tensors = getattr(group, name)(CPU), [rows(group)]
+    backend = getattr(group, name)(CPU)
+    tensors = [rows(group)]
     backend.allreduce(tensors).wait()
     return backend.name(), backend.options._timeout, tensors
 
@@ -308,7 +315,8 @@ LEGACY_MEMBERS = ("is_success", "_get_op_type", "_get_sequence_number") if IS_LE
 
 @case("Work", "wait", "is_completed", "result", "synchronize", *LEGACY_MEMBERS)
 def _(group, name):
-    before, work = group._get_sequence_number_for_group(), group.allreduce([rows(group)])
+    before = group._get_sequence_number_for_group()
+    work = group.allreduce([rows(group)])
     work.wait()
     return getattr(work, name)() - before if "sequence" in name else getattr(work, name)()
 
@@ -374,7 +382,8 @@ def _(group, name):
 
 @functional_case("broadcast", "broadcast_", "wait_tensor")
 def _(group, name):
-    operand, start = rows(group), functional.broadcast_ if name[-1] == "_" else functional.broadcast
+    operand = rows(group)
+    start = functional.broadcast_ if name[-1] == "_" else functional.broadcast
     return awaited(start(operand, 1, group.group_name)), operand
 
 
@@ -417,7 +426,9 @@ def _(group, name):
 
 @functional_case("isend", "irecv", "batch_p2p_ops")
 def _(group, name):
-    (source, destination), sent, output = neighbors(group), rows(group)[0], torch.zeros(2)
+    source, destination = neighbors(group)
+    sent = rows(group)[0]
+    output = torch.zeros(2)
     if name == "batch_p2p_ops" and not is_gloo(group):  # Gloo cannot batch
         arguments = ["isend", "irecv"], [destination, source], [7, 7], [sent, output]
         awaited(functional.batch_p2p_ops(*arguments, group.group_name))

@@ -19,7 +19,8 @@ from process_groups import raise_mismatch_of
 from waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world"), pytest.mark.torch_version]
-SHORT, MINUTE = timedelta(seconds=0.3), timedelta(seconds=60)
+SHORT = timedelta(seconds=0.3)
+MINUTE = timedelta(seconds=60)
 
 
 @pytest.fixture
@@ -142,7 +143,8 @@ def test_flight_recorder_tolerates_groups_of_another_thread(pg, event):
     """A background thread dumps the trace, so the script may run between any two of its lines."""
 
     class Group:
-        _spec, _calls = backend_of(pg)._spec, backend_of(pg)._calls
+        _spec = backend_of(pg)._spec
+        _calls = backend_of(pg)._calls
 
     others = []
 
@@ -201,7 +203,8 @@ def test_pytorch_reads_the_dumps_while_a_rank_rewrites_its_own(pg, rank, dumps, 
     from torch.distributed.flight_recorder.components import config_manager, loader
 
     args = config_manager.JobConfig().parse_args([str(dumps)])
-    rename, listings = Path.replace, []
+    rename = Path.replace
+    listings = []
 
     def read_then_rename(source, target):
         listings.append(set(loader.read_dir(args)[0]))

@@ -120,7 +120,8 @@ def random_operands(chance, layouts, count, size, strides):
     rows = chance.sample(range(2 * size + 1), 2 * size)
 
     def place(length):
-        begin, stride = chance.randrange(4), chance.choice(strides)
+        begin = chance.randrange(4)
+        stride = chance.choice(strides)
         return rows.pop(), slice(begin, begin + length * stride, stride)
 
     lengths = {"one": [count], "two": [count] * 2, "list": [count] * size, "whole": [count * size]}
@@ -152,7 +153,9 @@ def test_random_programs_match_sequential_execution(counts, strides):
     for seed in range(3 if LARGE in counts else 20):
         chance = random.Random(seed)
         expected = torch.arange(torch.Size(shape).numel(), device="cpu").view(shape) * 7919 % 1009
-        memory, started, works = expected[rank].to(torch.get_default_device(), copy=True), [], []
+        memory = expected[rank].to(torch.get_default_device(), copy=True)
+        started = []
+        works = []
         for name in chance.sample(names, len(names)) * 2:
             *layouts, call, reference = CALLS[name]
             count = chance.choice(counts)
@@ -180,7 +183,8 @@ def start_first_on_rank_0(hvd, start):
 @pytest.mark.parametrize("second_stride", [1, 2])
 @pytest.mark.parametrize("first_stride", [1, 2])
 def test_dependent_call_neither_blocks_nor_needs_a_wait(hvd, first_stride, second_stride):
-    size, values = hvd.size(), torch.ones(4)
+    size = hvd.size()
+    values = torch.ones(4)
 
     def start():
         strides = (first_stride, second_stride, 1)
@@ -194,7 +198,8 @@ def test_dependent_call_neither_blocks_nor_needs_a_wait(hvd, first_stride, secon
 
 
 def test_independent_calls_start_at_once(hvd):
-    group, rows = dist.group.WORLD, torch.ones(4, 6)
+    group = dist.group.WORLD
+    rows = torch.ones(4, 6)
 
     def start():
         first = group._get_sequence_number_for_group()
@@ -219,10 +224,12 @@ def test_sparse_tensor_is_reduced_twice(hvd):
 
 
 def test_deferred_call_keeps_its_arguments(hvd):
-    group, values = dist.group.WORLD, torch.full((4,), hvd.rank() + 1.0)
+    group = dist.group.WORLD
+    values = torch.full((4,), hvd.rank() + 1.0)
 
     def start():
-        tensors, options = [values[::2]], c10d.AllreduceOptions()
+        tensors = [values[::2]]
+        options = c10d.AllreduceOptions()
         group.broadcast([values], c10d.BroadcastOptions())
         work = group.allreduce(tensors, options)
         tensors.clear()
@@ -257,7 +264,8 @@ def test_wait_for_a_deferred_call_times_out_or_raises_its_error(hvd):
 
 
 def test_destroying_a_group_starts_its_deferred_calls(hvd):
-    group, values = dist.new_group(), torch.ones(4)
+    group = dist.new_group()
+    values = torch.ones(4)
     works = start_first_on_rank_0(
         hvd, lambda: [dist.all_reduce(values[::2], group=group, async_op=True) for _ in range(3)]
     )

@@ -23,8 +23,10 @@ def blocks_of(rank, count):
 
 def run(call, count, async_op):
     """Returns the output of a call on this rank's blocks."""
-    rank, blocks = dist.get_rank(), blocks_of(dist.get_rank(), count)
-    one, many = blocks[0].clone(), torch.zeros_like(blocks)
+    rank = dist.get_rank()
+    blocks = blocks_of(dist.get_rank(), count)
+    one = blocks[0].clone()
+    many = torch.zeros_like(blocks)
     output, arguments = {
         "all_reduce": (one, [one]),
         "reduce": (one if rank == ROOT else many, [one, ROOT]),

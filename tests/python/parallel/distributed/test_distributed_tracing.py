@@ -94,7 +94,8 @@ def gather(x, **options):
 
 
 def scatter(x, **options):
-    output, inputs = x.new_zeros(3), list(x.unbind()) if dist.get_rank() == 1 else None
+    output = x.new_zeros(3)
+    inputs = list(x.unbind()) if dist.get_rank() == 1 else None
     return dist.scatter(output, inputs, 1, **options), [output]
 
 
@@ -117,7 +118,8 @@ def monitored_barrier(x, group, async_op):
 
 
 def send_and_recv(x, group, async_op):
-    output, rank = torch.zeros_like(x), dist.get_rank()
+    output = torch.zeros_like(x)
+    rank = dist.get_rank()
     work = dist.irecv(output, (rank - 1) % len(x), group)
     dist.send(x, (rank + 1) % len(x), group)
     return work, [output]
@@ -192,7 +194,8 @@ def test_make_fx_graph_contains_the_operation(hora, gloo, operation, async_op, o
 @each_operation
 @pytest.mark.parametrize("requires_grad", [False, True])
 def test_aot_autograd_graph_contains_the_operation(hora, gloo, operation, async_op, requires_grad):
-    step, weight = step_with(operation, hora, async_op), torch.ones((), requires_grad=requires_grad)
+    step = step_with(operation, hora, async_op)
+    weight = torch.ones((), requires_grad=requires_grad)
     compiled = aot_function(lambda x, weight: step(x) * weight, lambda graph, _: graph)
     check_graph(lambda x: compiled(x, weight), operation, gloo)
 
@@ -365,7 +368,8 @@ def tensor_parallel(group):
 def test_compiled_tensor_parallel_model_matches_one_process(switched, compiler):
     model, sharded = tensor_parallel(switched)
     x, y = torch.ones(2, 3, requires_grad=True), torch.ones(2, 3, requires_grad=True)
-    output, expected = compiler(sharded, fullgraph=True)(x), model(y)
+    output = compiler(sharded, fullgraph=True)(x)
+    expected = model(y)
     torch.testing.assert_close(output, expected)
     (output.sum() + expected.sum()).backward()
     torch.testing.assert_close(x.grad, y.grad)
@@ -402,7 +406,8 @@ def test_comm_debug_mode_counts_each_collective_once(either):
 
 @each_operation
 def test_fake_tensors_cause_no_communication(hora, gloo, operation):
-    expected, x = step_with(operation, gloo)(values()), values()
+    expected = step_with(operation, gloo)(values())
+    x = values()
     if hora.rank() == 0:
         with FakeTensorMode() as mode:
             assert step_with(operation, hora)(mode.from_tensor(x)).shape == expected.shape
@@ -454,7 +459,8 @@ class Tagged(torch.Tensor):
 @sync_and_async
 @each_operation
 def test_tensor_subclasses_match_gloo(hora, gloo, operation, async_op):
-    step, expected = step_with(operation, hora, async_op), step_with(operation, gloo)(values())
+    step = step_with(operation, hora, async_op)
+    expected = step_with(operation, gloo)(values())
     assert torch.equal(step(Wrapper(values())).inner, expected)
     assert torch.equal(step(values().as_subclass(Tagged)), expected)
 

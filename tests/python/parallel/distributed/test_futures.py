@@ -43,7 +43,8 @@ def test_outputs_are_ready_once_is_completed():
 
 
 def test_barrier_completes_earlier_operations(hvd):
-    large, strided = torch.ones(1 << 23), torch.ones(2, 2).t()
+    large = torch.ones(1 << 23)
+    strided = torch.ones(2, 2).t()
     works = [dist.all_reduce(tensor, async_op=True) for tensor in (large, strided)]
     outputs = start_gathering()[0]
     dist.barrier()
@@ -145,7 +146,8 @@ def test_residuals_stay_with_their_parameter_and_follow_the_scale():
 
 def test_sparse_and_complex_gradients_are_averaged_uncompressed(hvd):
     size = hvd.size()
-    rows, complex_layer = nn.Embedding(size, 1, sparse=True), nn.Linear(4, 1, dtype=torch.cfloat)
+    rows = nn.Embedding(size, 1, sparse=True)
+    complex_layer = nn.Linear(4, 1, dtype=torch.cfloat)
     inputs = torch.tensor([hvd.rank()]), torch.full((4,), 2 * hvd.rank(), dtype=torch.cfloat)
     for layer, given in zip((rows, complex_layer), inputs, strict=True):
         model = DistributedDataParallel(layer)

@@ -28,7 +28,9 @@ pytestmark = [
     pytest.mark.torch_version,
 ]
 
-CPU, CUDA, GLOO = torch.device("cpu"), torch.device("cuda"), ProcessGroup.BackendType.GLOO
+CPU = torch.device("cpu")
+CUDA = torch.device("cuda")
+GLOO = ProcessGroup.BackendType.GLOO
 _numbers = itertools.count()
 
 
@@ -136,7 +138,8 @@ def test_futures_have_the_values_of_gloo(groups):
 
 
 def test_lists_of_different_tensors_are_rejected_as_on_gloo(groups):
-    size, mixed = dist.get_world_size(), [own(1), own(1).double()]
+    size = dist.get_world_size()
+    mixed = [own(1), own(1).double()]
     for method, arguments in [
         ("broadcast", [mixed]),
         ("broadcast", [[own(1), own(2)]]),
@@ -198,7 +201,8 @@ def test_backend_has_every_attribute_of_gloo(groups):
 
 
 def test_backend_splits(groups):
-    backend, ranks = groups[0]._get_backend(CPU), range(dist.get_world_size())
+    backend = groups[0]._get_backend(CPU)
+    ranks = range(dist.get_world_size())
     assert added_up(backend.split(new_store(), ranks, backend.options)) == total()
 
 
@@ -263,7 +267,8 @@ def test_rank_that_alone_uses_a_destroyed_group_gets_an_error(monkeypatch):
 
 def test_constructor_takes_a_timeout_or_options():
     options = ProcessGroupGloo._Options()
-    options._timeout, options._threads = 50.0, 8
+    options._timeout = 50.0
+    options._threads = 8
     options._devices = [ProcessGroupGloo.create_device(hostname="127.0.0.1")]
     timeouts = []
     for args, kwargs in [((), {}), ((TIMEOUT,), {}), ((options,), {}), ((), {"options": options})]:
@@ -291,7 +296,8 @@ def test_constructor_rejects_what_gloo_rejects():
 def test_assembled_group_acts_like_gloo(references):
     def observe(group):
         rank, size = group.rank(), group.size()
-        objects, received = [None] * size, torch.zeros(1)
+        objects = [None] * size
+        received = torch.zeros(1)
         dist.all_gather_object(objects, {"rank": rank}, group)
         work = group.recv_anysource([received], 3)
         group.send([own(1)], (rank + 1) % size, 3).wait()
@@ -310,7 +316,8 @@ def test_assembled_group_acts_like_gloo(references):
 
 
 def test_assembled_group_leaves_other_devices_to_their_backend():
-    group, other = assemble(), construct(on_hora=False)
+    group = assemble()
+    other = construct(on_hora=False)
     group._register_backend(CUDA, ProcessGroup.BackendType.NCCL, other)
     assert group._get_backend(CUDA) is other
     assert sorted(group._device_types, key=str) == [CPU, CUDA]
@@ -325,7 +332,8 @@ def test_assembled_group_leaves_other_devices_to_their_backend():
 @pytest.mark.parametrize("ending", ["abort", "free"])
 def test_rank_that_gives_up_an_assembled_group_fails_only_later_operations(ending):
     """torchft does this to form the group again."""
-    group, tensor = assemble(), own(1)
+    group = assemble()
+    tensor = own(1)
     if dist.get_rank() == 0:
         group.broadcast([tensor]).wait()
         group.abort() if ending == "abort" else None
@@ -340,7 +348,8 @@ def test_rank_that_gives_up_an_assembled_group_fails_only_later_operations(endin
 
 def test_freed_group_leaves_no_thread():
     gc.collect()
-    before, group = set(threading.enumerate()), assemble()
+    before = set(threading.enumerate())
+    group = assemble()
     future = group.allreduce([own(100_000)]).get_future()
     future.wait()
     backend = weakref.ref(group._get_backend(CPU))

@@ -180,7 +180,8 @@ def impatient():
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("source", [0, None])
 def test_timed_out_recv_does_not_take_the_next_message(impatient, source):
-    abandoned, again = torch.zeros(1), torch.zeros(1)
+    abandoned = torch.zeros(1)
+    again = torch.zeros(1)
     if impatient.rank() == 1:
         with pytest.raises(StallError, match="recv timed out: no message with tag 0"):
             dist.recv(abandoned, source, impatient)

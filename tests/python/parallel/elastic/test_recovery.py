@@ -47,7 +47,8 @@ class Net(nn.Module):
     def forward(self, batch):
         self.calls += 1
         shift = self.seen.sum() + (0 if self.last is None else self.last) + self.calls
-        self.seen, self.last = torch.cat([self.seen, batch[0, :1]]), batch.mean()
+        self.seen = torch.cat([self.seen, batch[0, :1]])
+        self.last = batch.mean()
         return self.head(self.body(batch)) + shift / 100
 
 
@@ -390,7 +391,9 @@ def test_subclass_that_saves_more_resumes_from_the_newest_commit(hvd):
 
 
 def test_first_sync_copies_arrays_in_place_and_keeps_the_options_of_a_rank(hvd):
-    options, center, model = {"rank": hvd.rank()}, torch.full((2,), hvd.rank()), Net()
+    options = {"rank": hvd.rank()}
+    center = torch.full((2,), hvd.rank())
+    model = Net()
     model.calls = 5 + hvd.rank()
     state = hvd.elastic.TorchState(model, options=options, center=center)
     state.sync()

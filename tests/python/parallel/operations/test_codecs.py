@@ -324,7 +324,8 @@ def test_residuals_survive_a_change_in_group_size(hvd):
 
     _, optimizer, _ = train(hvd, 5, optimizer_of())
     optimizer.flush()
-    before, state = residuals(optimizer), optimizer.state_dict()
+    before = residuals(optimizer)
+    state = optimizer.state_dict()
     part = hvd.add_process_set(range(hvd.size() // 2))
     if part.included():
         _, fewer, _ = train(hvd, 0, optimizer_of(process_set=part))

@@ -290,7 +290,8 @@ def test_adasum_needs_floats(hvd):
 
 
 def test_groups_are_one_operation(engine, hvd):
-    n, tensors = hvd.size(), [torch.ones(2), torch.arange(6).reshape(2, 3).t(), torch.tensor(2.0)]
+    n = hvd.size()
+    tensors = [torch.ones(2), torch.arange(6).reshape(2, 3).t(), torch.tensor(2.0)]
     handle = hvd.grouped_allreduce_async_(tensors, op=hvd.Sum)
     assert all(a is b for a, b in zip(handle.wait(), tensors, strict=True))
     assert tensors[2].item() == 2 * n

@@ -61,7 +61,8 @@ def test_fast_path_functions(hvd):
     assert tensor.tolist() == total
     strided = torch.ones(2, 2).t()
     assert not submission.run_plain(kinds.ALLREDUCE, "x", strided, strided)
-    number, terms = kinds.ALLREDUCE.number, (hvd.Sum, -1, 1.0, 1.0, 0, None, 3)
+    number = kinds.ALLREDUCE.number
+    terms = (hvd.Sum, -1, 1.0, 1.0, 0, None, 3)
     for run in (profiling.run_in_range, profiling.submit_in_range, profiling.try_run_in_range):
         tensor = ones()
         done = run(number, "ranged", tensor, tensor, *terms)

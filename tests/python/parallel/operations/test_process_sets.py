@@ -28,7 +28,8 @@ def halves(hvd):
 @pytest.mark.ranks(2)
 def test_every_operation_stays_in_its_set(hvd, halves):
     own_set = halves[2]
-    ranks, index = own_set.ranks, own_set.rank()
+    ranks = own_set.ranks
+    index = own_set.rank()
     assert (own_set.size(), ranks[index]) == (len(ranks), hvd.rank())
     own = torch.tensor([float(hvd.rank())])
     assert hvd.allreduce(own, op=hvd.Sum, process_set=own_set).item() == sum(ranks)
@@ -122,7 +123,8 @@ def test_a_mismatch_in_a_set_names_global_ranks(hvd):
 def test_sets_are_unregistered_by_shutdown(hvd):
     size = hvd.size()
     hvd.shutdown()
-    everyone, first = hvd.ProcessSet(range(size)), hvd.ProcessSet([0])
+    everyone = hvd.ProcessSet(range(size))
+    first = hvd.ProcessSet([0])
     with pytest.raises(UsageError, match="global process set"):
         hvd.init(process_sets=[everyone])
     assert not hvd.is_initialized()
@@ -253,7 +255,9 @@ def test_unregistered_sets_are_rejected(hvd, call):
 
 def test_sets_given_to_init(engine, hvd):
     hvd.shutdown()
-    first, second, same = hvd.ProcessSet([0]), hvd.ProcessSet([1]), hvd.ProcessSet([1])
+    first = hvd.ProcessSet([0])
+    second = hvd.ProcessSet([1])
+    same = hvd.ProcessSet([1])
     for sets in ([first], [first], [first, second], [same]):
         hvd.init(process_sets=sets)
     assert (first.process_set_id, second.process_set_id, same.process_set_id) == (1, 2, 2)
@@ -291,7 +295,8 @@ def test_ranks_given_to_init(hvd):
 
 
 def test_equality_copies_and_pickles(engine, hvd):
-    one, other = hvd.ProcessSet([0, 1]), hvd.ProcessSet([1, 0])
+    one = hvd.ProcessSet([0, 1])
+    other = hvd.ProcessSet([1, 0])
     assert one == other
     assert hash(one) == hash(other)
     assert one != hvd.ProcessSet([0, 2])

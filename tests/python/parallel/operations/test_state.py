@@ -35,7 +35,8 @@ FORMS = {
 @pytest.mark.parametrize("form", FORMS)
 def test_broadcast_parameters(hvd, form):
     root = hvd.size() - 1
-    model, expected = network(seed=hvd.rank()), network(seed=root)
+    model = network(seed=hvd.rank())
+    expected = network(seed=root)
     expected[1].num_batches_tracked.fill_(root)
     model[1].num_batches_tracked.fill_(hvd.rank())
     hvd.broadcast_parameters(FORMS[form](model), root_rank=root)

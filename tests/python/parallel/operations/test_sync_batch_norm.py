@@ -46,12 +46,14 @@ def test_sync_batch_norm(hvd, affine, uneven):
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("missing", ["weight", "bias"])
 def test_sync_batch_norm_with_one_parameter(hvd, missing):
-    layer, reference = hvd.SyncBatchNorm(3), torch.nn.BatchNorm1d(3)
+    layer = hvd.SyncBatchNorm(3)
+    reference = torch.nn.BatchNorm1d(3)
     batch = torch.arange(12.0).reshape(4, 3).sin()
     for module, inputs in ((layer, batch), (reference, batch.repeat(hvd.size(), 1))):
         setattr(module, missing, None)
         module(inputs).exp().mean().backward()
-    (own,), (expected,) = layer.parameters(), reference.parameters()
+    (own,) = layer.parameters()
+    (expected,) = reference.parameters()
     torch.testing.assert_close(own.grad, expected.grad)
 
 
@@ -117,8 +119,10 @@ VARIANTS = {
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_matches_batch_norm_over_the_global_batch(hvd, variant, shape):
     torch.manual_seed(0)
-    n, options = hvd.size(), VARIANTS[variant]
-    synced, reference = hvd.SyncBatchNorm(3, **options), torch.nn.BatchNorm1d(3, **options)
+    n = hvd.size()
+    options = VARIANTS[variant]
+    synced = hvd.SyncBatchNorm(3, **options)
+    reference = torch.nn.BatchNorm1d(3, **options)
     reference._check_input_dim = lambda _: None
     if options.get("affine", True):
         with torch.no_grad():
@@ -126,8 +130,10 @@ def test_matches_batch_norm_over_the_global_batch(hvd, variant, shape):
                 parameter.copy_(torch.arange(1.0, 4.0))
     for _ in range(3):
         values = torch.randn(shape, dtype=options.get("dtype")) * 3 + 1000
-        x, both = values.requires_grad_(), torch.cat([values] * n).detach().requires_grad_()
-        result, expected = synced(x), reference(both)
+        x = values.requires_grad_()
+        both = torch.cat([values] * n).detach().requires_grad_()
+        result = synced(x)
+        expected = reference(both)
         torch.testing.assert_close(result, expected[: len(values)], rtol=1e-4, atol=1e-3)
         weights = torch.randn(shape, dtype=result.dtype)
         (result * weights).sum().backward()
@@ -247,7 +253,8 @@ class NormAndAct(torch.nn.BatchNorm2d):
 
     def forward(self, x):
         self.num_batches_tracked.add_(1)
-        means, variances = self.running_mean, self.running_var
+        means = self.running_mean
+        variances = self.running_var
         x = torch.nn.functional.batch_norm(
             x, means, variances, self.weight, self.bias, self.training, self.momentum, self.eps
         )

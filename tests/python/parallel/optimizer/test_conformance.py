@@ -120,7 +120,8 @@ class Training:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.2, momentum=momentum)
         self.ranks = range(hvd.size())
         if case is not None:
-            named, options = self.model.named_parameters(), case.options() | options
+            named = self.model.named_parameters()
+            options = case.options() | options
             self.optimizer = hvd.DistributedOptimizer(self.optimizer, named, **options)
             self.ranks = [hvd.rank()]
         self.steps = 0
@@ -169,7 +170,8 @@ def assert_close(actual, expected, atol=1e-5):
 @pytest.mark.depends_on_size
 @cases(lambda name, case: case.is_exact)
 def test_every_step_equals_plain_averaging_also_around_flushes(case):
-    training, reference = Training(case), Training(None)
+    training = Training(case)
+    reference = Training(None)
     for step in range(7):
         assert_close(training.run(1).values(), reference.run(1).values())
         if step % 3 == 1:
@@ -208,7 +210,8 @@ def clipped_step(training, scaler, *, synchronizes):
 @cases(lambda name, case: case.synchronize == "averages")
 @pytest.mark.parametrize("recipe", ["synchronize", "synchronize, GradScaler", "GradScaler"])
 def test_clipping_sees_the_averaged_gradients(case, recipe):
-    training, reference = Training(case), Training(None)
+    training = Training(case)
+    reference = Training(None)
     options = {"init_scale": 4.0, "growth_interval": 2, "enabled": "GradScaler" in recipe}
     scaler, reference_scaler = (torch.amp.GradScaler("cpu", **options) for _ in range(2))
     for _ in range(4):
@@ -352,7 +355,8 @@ def test_flush_after_join_needs_no_broadcast(case):
 @pytest.mark.ranks(2)
 @cases(lambda name, case: case.is_exact and name != "Gossip(full)")  # a joined rank keeps mixing
 def test_average_excludes_a_rank_that_has_joined(case):
-    training, reference = Training(case, momentum=0).run(2), Training(None, momentum=0).run(2)
+    training = Training(case, momentum=0).run(2)
+    reference = Training(None, momentum=0).run(2)
     reference.ranks = range(1, hvd.size())
     if hvd.rank() != 0:
         training.run(3)
@@ -456,7 +460,8 @@ def load(data, *objects):
 @cases(lambda name, case: name != "servers, stale")  # whose result depends on timing
 def test_resumed_run_equals_an_uninterrupted_one(case):
     expected = Training(case).run(8).flush().values()
-    training, saved = Training(case), []
+    training = Training(case)
+    saved = []
     for _ in range(5):
         saved.append(save(training.run(1).model, training.optimizer))
     results = [training.run(3).flush().values()]

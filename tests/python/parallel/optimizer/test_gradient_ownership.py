@@ -61,7 +61,8 @@ def test_gradients_that_share_memory_match_one_process(hvd, monkeypatch, options
 def test_flat_buffer_of_the_script_receives_the_result(hvd, overlap):
     model = nn.ParameterList([torch.zeros(1 << 15) for _ in range(2)])
     flat = torch.zeros(2, 1 << 15)
-    model[0].grad, model[1].grad = flat[0], flat[1]
+    model[0].grad = flat[0]
+    model[1].grad = flat[1]
     optimizer = wrapped(hvd, model, op=hvd.Sum, overlap=overlap)
     for _ in range(2):
         flat.zero_()

@@ -182,7 +182,8 @@ def test_views_keep_their_aligned_addresses(hvd):
 def test_sparse_gradients_stay_sparse(hvd):
     def run(**options):
         torch.manual_seed(0)
-        table, head = nn.Embedding(10, 3, sparse=True), nn.Linear(3, 2)
+        table = nn.Embedding(10, 3, sparse=True)
+        head = nn.Linear(3, 2)
         parameters = [*table.parameters(), *head.parameters()]
         optimizer = hvd.DistributedOptimizer(torch.optim.SGD(parameters, lr=0.1), **options)
         for step in range(3):

@@ -222,7 +222,8 @@ def test_ranks_outside_the_process_set_train_locally(hvd):
 @pytest.mark.parametrize("groups", [None, 2])
 def test_joined_ranks_are_left_out_of_the_mean(hvd, groups):
     """Rank r has r + 1 batches. Each step averages over the ranks that still have one."""
-    model, reference = network(), network()
+    model = network()
+    reference = network()
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), groups=groups)
     plain = sgd(reference)
     for step in range(hvd.rank() + 1):
@@ -262,7 +263,8 @@ def test_gan_with_two_optimizers_stays_synchronized(hvd):
 
 
 def test_compiled_module_matches_one_process(hvd):
-    model, reference = network(), train_reference(range(hvd.size()), steps=3)
+    model = network()
+    reference = train_reference(range(hvd.size()), steps=3)
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), groups=1)
     compiled = torch.compile(model, backend="aot_eager")
     for step in range(3):
@@ -477,7 +479,8 @@ def test_missing_gradient_is_sparse_if_the_previous_one_was(engine, hvd):
 
 
 def test_sparse_gradient_is_reduced_outside_its_group(engine, hvd):
-    table, scale = torch.nn.Embedding(6, 2, sparse=True), torch.nn.Parameter(torch.ones(2))
+    table = torch.nn.Embedding(6, 2, sparse=True)
+    scale = torch.nn.Parameter(torch.ones(2))
     bias = torch.nn.Parameter(torch.ones(2))
     everything = [table.weight, scale, bias]
     inner = torch.optim.SGD(everything, lr=1.0)

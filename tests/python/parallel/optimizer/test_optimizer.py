@@ -622,7 +622,8 @@ def test_invalid_constructor_arguments_are_rejected(hvd, model):
 
 def test_positional_arguments_match_horovod(engine, hvd, model):
     sgd = torch.optim.SGD(model.parameters(), lr=1.0)
-    names, everyone = model.named_parameters(), hvd.global_process_set
+    names = model.named_parameters()
+    everyone = hvd.global_process_set
     args = (sgd, names, hvd.Compression.none, 2, hvd.Sum, 1.0, 0, 2, True, everyone)
     optimizer = hvd.DistributedOptimizer(*args, overlap=True)
     assert optimizer.backward_passes_per_step == 2
@@ -641,7 +642,8 @@ def test_parameter_names_attribute_matches_horovod(hvd, model, optimizer):
 
 def test_only_members_of_the_process_set_reduce(engine, hvd, model):
     sets = [hvd.add_process_set([rank]) for rank in range(hvd.size())]
-    included, excluded = sets[hvd.rank()], sets[hvd.rank() - 1]
+    included = sets[hvd.rank()]
+    excluded = sets[hvd.rank() - 1]
     engine.calls.clear()
     reference = small_model()
     inside = hvd.DistributedOptimizer(
@@ -679,7 +681,8 @@ def _optimizers():
 def test_every_pytorch_optimizer_can_be_wrapped(hvd, kind):
     weight = torch.nn.Parameter(torch.ones(3, 2))  # Muon takes matrices only
     reference = torch.nn.Parameter(torch.ones(3, 2))
-    optimizer, plain = hvd.DistributedOptimizer(kind([weight], lr=0.1)), kind([reference], lr=0.1)
+    optimizer = hvd.DistributedOptimizer(kind([weight], lr=0.1))
+    plain = kind([reference], lr=0.1)
 
     def closure(parameter, optimizer):
         optimizer.zero_grad()

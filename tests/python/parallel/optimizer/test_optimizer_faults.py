@@ -111,7 +111,8 @@ def test_ranks_outside_the_process_set_have_a_state_dict(hvd):
 
 
 def test_replaced_added_and_removed_parameters_are_tracked(hvd):
-    old, kept = nn.Parameter(torch.zeros(3)), nn.Parameter(torch.zeros(2))
+    old = nn.Parameter(torch.zeros(3))
+    kept = nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([old, kept], lr=1.0))
     mean = (hvd.size() + 1) / 2
 
@@ -121,7 +122,8 @@ def test_replaced_added_and_removed_parameters_are_tracked(hvd):
         optimizer.step()
 
     step(old, kept)
-    new, another = nn.Parameter(torch.zeros(5)), nn.Parameter(torch.zeros(4))
+    new = nn.Parameter(torch.zeros(5))
+    another = nn.Parameter(torch.zeros(4))
     optimizer.param_groups[0]["params"][0] = new
     step(new, kept)
     assert new.tolist() == [-mean] * 5
@@ -137,7 +139,8 @@ def test_replaced_added_and_removed_parameters_are_tracked(hvd):
 @pytest.mark.parametrize("option", ["overlap", "step_in_backward"])
 def test_parameter_can_be_replaced_between_backward_and_step(hvd, option):
     """Gaussian splatting adds points this way. Rank 0 has no gradient for the old parameter."""
-    old, kept = nn.Parameter(torch.zeros(3)), nn.Parameter(torch.zeros(2))
+    old = nn.Parameter(torch.zeros(3))
+    kept = nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([old, kept], lr=1.0), **{option: True})
     seen = (old, kept) if hvd.rank() else (kept,)
     sum(parameter.sum() * (hvd.rank() + 1.0) for parameter in seen).backward()
@@ -282,7 +285,8 @@ class SharpnessAware(torch.optim.Optimizer):
 
 @pytest.mark.parametrize("with_closure", [False, True])
 def test_sharpness_aware_minimization_matches_one_process(hvd, with_closure):
-    model, reference = network(), network()
+    model = network()
+    reference = network()
     optimizer = hvd.DistributedOptimizer(SharpnessAware(model.parameters(), lr=0.1))
     reference_optimizer = SharpnessAware(reference.parameters(), lr=0.1)
 
@@ -407,7 +411,8 @@ def test_subclass_can_replace_horovods_hooks(hvd, monkeypatch):
         def _send(self, parameter, *_):
             assert self.op == hvd.Average
             payload, context = self._compression.compress(parameter.grad)
-            name, factor = self._parameter_names[parameter], self.gradient_predivide_factor
+            name = self._parameter_names[parameter]
+            factor = self.gradient_predivide_factor
             handle = hvd.allreduce_async_(
                 payload, name=name, op=self.op, prescale_factor=1 / factor, postscale_factor=factor
             )

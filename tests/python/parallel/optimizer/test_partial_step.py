@@ -18,7 +18,8 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.cpu_only("ShardedUpdate rejects CUDA parameters")]
 
-SHARDED, IN_BACKWARD = {"algorithm": hvd.ShardedUpdate()}, {"step_in_backward": True}
+SHARDED = {"algorithm": hvd.ShardedUpdate()}
+IN_BACKWARD = {"step_in_backward": True}
 DECLARED = {"independent_parameters": True}
 both_strategies = pytest.mark.parametrize(
     "strategy", [SHARDED, IN_BACKWARD], ids=["sharded", "in backward"]
@@ -44,7 +45,8 @@ class Training:
         if getattr(make, "func", make) is getattr(optim, "Muon", None):
             named = named[::2]  # Muon accepts only matrices
         self.optimizer = self.inner = make([{"params": named[:1]}, {"params": named[1:]}])
-        self.ranks, self.steps = range(hvd.size()), 0
+        self.ranks = range(hvd.size())
+        self.steps = 0
         if options is not None:
             self.optimizer = hvd.DistributedOptimizer(self.inner, named, **options)
             self.ranks = [hvd.rank()]
@@ -172,7 +174,8 @@ class Counting(optim.SGD):
 
     def __init__(self, groups):
         super().__init__(groups, lr=0.1, momentum=0.5)
-        self.count, self.sizes = 0, []
+        self.count = 0
+        self.sizes = []
 
     @torch.no_grad()
     def step(self):
@@ -273,7 +276,8 @@ def test_declared_class_whose_state_aliases_a_parameter_falls_back():
 
 @both_strategies
 def test_script_finds_all_parameters_during_a_partial_step(strategy):
-    training, seen = Training(optim.AdamW, strategy).run(1), set()
+    training = Training(optim.AdamW, strategy).run(1)
+    seen = set()
     init_group = optim.AdamW._init_group
 
     def saving_init_group(*args):  # as a signal handler can
@@ -540,7 +544,8 @@ def test_pre_hook_runs_before_the_closure_and_can_replace_it():
 
 def test_hooks_of_a_declared_subclass_do_not_see_a_part_of_the_parameters():
     optim.SGD([torch.zeros(1)])  # from now on, SGD.step runs the hooks too
-    training, sizes = Training(Counting, SHARDED | DECLARED), []
+    training = Training(Counting, SHARDED | DECLARED)
+    sizes = []
     training.inner.register_step_post_hook(lambda each, *_: sizes.append(len(parameters_of(each))))
     training.run(2)
     assert set(sizes) == {4}

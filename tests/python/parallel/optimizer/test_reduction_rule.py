@@ -303,7 +303,8 @@ RESIZABLE = OPTIONS | {
 @pytest.mark.parametrize("name", RESIZABLE)
 def test_parameter_can_be_resized_between_steps(hvd, name):
     """Transformers' resize_token_embeddings assigns weight.data. Only rank 0 uses the table."""
-    table, other = nn.Parameter(torch.zeros(16, 8)), nn.Parameter(torch.zeros(8))
+    table = nn.Parameter(torch.zeros(16, 8))
+    other = nn.Parameter(torch.zeros(8))
     sgd = torch.optim.SGD([table, other], lr=1.0)
     optimizer = hvd.DistributedOptimizer(sgd, **RESIZABLE[name](hvd))
     for step in range(4):

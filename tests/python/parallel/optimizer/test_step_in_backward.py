@@ -106,7 +106,8 @@ def test_result_matches_with_layers_that_some_ranks_skip(hvd):
 
 def test_result_matches_with_compression_copies_and_added_parameters(hvd):
     def run(**options):
-        model, more = network(layers=3), nn.Parameter(torch.ones(WIDTH))
+        model = network(layers=3)
+        more = nn.Parameter(torch.ones(WIDTH))
         inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5)
         optimizer = hvd.DistributedOptimizer(inner, compression=hvd.Compression.bf16, **options)
         for step in range(STEPS):

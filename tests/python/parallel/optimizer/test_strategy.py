@@ -34,7 +34,8 @@ def local_sgd(hvd):
 
     class LocalSGD(hvd.Strategy):
         def __init__(self, every):
-            self.every, self.steps = every, 0
+            self.every = every
+            self.steps = 0
 
         def after_step(self):
             self.steps += 1
@@ -168,7 +169,8 @@ def test_algorithm_must_be_an_instance(hvd, wrapped):
 
 @pytest.mark.parametrize("name", ["has_local_state", "trains_apart"])
 def test_local_state_can_be_declared_under_either_name(hvd, name):
-    subclass, instance = type("Local", (hvd.AllReduce,), {name: True}), hvd.AllReduce()
+    subclass = type("Local", (hvd.AllReduce,), {name: True})
+    instance = hvd.AllReduce()
     assert instance.has_equal_replicas() and hvd.AllReduce.trains_apart is False
     setattr(instance, name, True)
     assert not subclass().has_equal_replicas() and not instance.has_equal_replicas()

@@ -11,7 +11,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 SIZES = 5, 8, 1, 18  # of the ranks' batches
-CLASSES, WORDS = 3, 12
+CLASSES = 3
+WORDS = 12
 
 
 class Classifier(nn.Module):
@@ -93,7 +94,8 @@ def test_weight_covers_several_backward_passes(hvd):
 
 def test_incomplete_accumulation_is_reduced_by_step(hvd):
     """Seven batches at three per step leave one for the last step. Each step sends once."""
-    model, reference = Classifier(), Classifier()
+    model = Classifier()
+    reference = Classifier()
     sgd = torch.optim.SGD(model.parameters(), lr=0.5)
     optimizer = hvd.DistributedOptimizer(sgd, backward_passes_per_step=3, check_replicas=False)
     sent = []
@@ -119,7 +121,8 @@ def test_incomplete_accumulation_is_reduced_by_step(hvd):
 def test_ranks_without_data_do_not_affect_the_others(hvd, sparse):
     """Ranks run out of data at different steps, and all end with the same parameters."""
     steps = 11, 7, 7, 3
-    model, reference = Classifier(sparse), Classifier()
+    model = Classifier(sparse)
+    reference = Classifier()
     make = torch.optim.SparseAdam if sparse else torch.optim.SGD
     parameters = [model.words.weight] if sparse else list(model.parameters())
     optimizer = hvd.DistributedOptimizer(make(parameters, lr=0.1))

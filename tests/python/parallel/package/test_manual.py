@@ -111,13 +111,16 @@ def check_training(hvd, env, text):
 
 def check_as_one_process(names):
     """Asserts that the sharded model matches the unsharded model after one step."""
-    whole, part = names["original"], names.get("part")
+    whole = names["original"]
+    part = names.get("part")
     names["loss_of"](whole(names["inputs"]), names["targets"]).backward()
     torch.optim.SGD(whole.parameters(), lr=0.1).step()
     if part is None:
-        ours, expected = [each.full_tensor() for each in names["model"].parameters()], whole
+        ours = [each.full_tensor() for each in names["model"].parameters()]
+        expected = whole
     else:
-        ours, expected = part.parameters(), [whole[:2], whole[2:]][names["rank"]]
+        ours = part.parameters()
+        expected = [whole[:2], whole[2:]][names["rank"]]
     for found, wanted in zip(ours, expected.parameters(), strict=True):
         torch.testing.assert_close(found, wanted, rtol=0, atol=1e-6)
 

@@ -93,7 +93,8 @@ def test_identical_stacks_are_printed_once_and_the_blocking_rank_comes_first():
 
 def test_shortened_stack_keeps_the_frames_of_the_script():
     library = [f'File "/env/site-packages/trainer.py", line {n} in run' for n in range(40)]
-    outer, inner = 'File "train.py", line 9 in <module>', 'File "train.py", line 4 in step'
+    outer = 'File "train.py", line 9 in <module>'
+    inner = 'File "train.py", line 4 in step'
     snapshot = snapshot_of([waiting(0, stack=(outer, *library[:20], inner, *library[20:]))])
     lines = [line.strip() for line in lines_of(snapshot, with_stacks=True)]
     assert lines[lines.index("Rank 0:") + 1 :] == [

@@ -58,7 +58,8 @@ def test_process_that_hides_its_descriptors_is_recognized_by_its_threads(listen,
 
 
 def test_rendezvous_of_a_running_job_belongs_to_that_job(listen):
-    running, waiting = listen(9000, 5), listen(9001, 1, "rendezvous")
+    running = listen(9000, 5)
+    waiting = listen(9001, 1, "rendezvous")
     (job,) = found_among(running, waiting)
     assert (job.id, job.is_starting, [each.rank for each in job.waiting]) == (running, False, [1])
 

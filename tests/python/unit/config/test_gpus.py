@@ -24,7 +24,8 @@ GPU 2: NVIDIA A100-SXM4-80GB (UUID: GPU-eeee)
 """
 
 
-OWN, OTHER = "HORA_CUDA_ABI", "(HORA_CUDA_ABI+1)"
+OWN = "HORA_CUDA_ABI"
+OTHER = "(HORA_CUDA_ABI+1)"
 
 
 def compile_library(path: Path, source: str, **macros: int | str) -> Path:

@@ -125,7 +125,8 @@ def test_new_pass_stops_the_previous_one(AsyncLoader):
 
 
 def test_closing_does_not_wait_for_a_stuck_reader(AsyncLoader, caplog):
-    release, stuck = threading.Event(), threading.Event()
+    release = threading.Event()
+    stuck = threading.Event()
 
     class Stuck(AsyncLoader):
         def _iterate(self):

@@ -15,7 +15,8 @@ class RangeDataset(torch.utils.data.Dataset):
     """A dataset that records the reading threads and raises at index ``broken``."""
 
     def __init__(self, count=20, broken=-1):
-        self.count, self.broken = count, broken
+        self.count = count
+        self.broken = broken
         self.readers = set()
         self.fifth = threading.Event()
 

@@ -27,7 +27,8 @@ def steps_of(samplers, batch_size, steps):
 
 def test_every_sample_is_read_once_across_size_changes(hvd):
     for shuffle, *sizes in ((True, 4, 2, 4), (True, 1, 4, 3), (False, 5, 3, 1)):
-        read, state = [], {"epoch": 3, "seed": 7}
+        read = []
+        state = {"epoch": 3, "seed": 7}
         for size, steps in zip(sizes, (2, 3, 20), strict=True):
             samplers = [
                 hvd.DistributedSampler(range(53), size, rank, shuffle, even=False)
@@ -47,7 +48,8 @@ def test_every_sample_is_read_once_across_size_changes(hvd):
 def test_sample_counts_match_the_weights_after_a_rank_is_lost(hvd, exact):
     weights = torch.arange(60) % 5
     options = {"weights": weights, "num_samples": int(weights.sum()), "exact": exact, "even": False}
-    totals, state = Counter(), {"epoch": 0, "seed": 5}
+    totals = Counter()
+    state = {"epoch": 0, "seed": 5}
     for epoch, size, steps in (0, 4, 99), (1, 4, 4), (1, 3, 99), (2, 3, 99):
         samplers = [hvd.DistributedSampler(range(60), size, r, **options) for r in range(size)]
         for sampler in samplers:

@@ -47,8 +47,10 @@ def test_a_rank_has_left_the_loop_only_if_that_is_certain(
 
 
 def test_a_loop_that_runs_the_script_is_no_epoch(stack):
-    other, waiting = stack("main: after"), stack("main: epoch")
-    server, script = stack("epoch: step"), [Frame("<string>", 1, "<module>")]
+    other = stack("main: after")
+    waiting = stack("main: epoch")
+    server = stack("epoch: step")
+    script = [Frame("<string>", 1, "<module>")]
     assert has_left_loop(server + script + other, server + script + waiting, is_waiting=False)
     assert not has_left_loop(server + other, server + waiting, is_waiting=False)
 

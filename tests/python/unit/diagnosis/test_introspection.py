@@ -40,7 +40,8 @@ def test_metrics_for_prometheus(hvd):
 
 
 def test_timeline(hvd, set_topology, tmp_path, monkeypatch):
-    path, start = tmp_path / "trace.json", mock.Mock(wraps=_core.start_timeline)
+    path = tmp_path / "trace.json"
+    start = mock.Mock(wraps=_core.start_timeline)
     monkeypatch.setattr(_core, "start_timeline", start)
     with pytest.raises(ValueError, match="no timeline"):
         hvd.stop_timeline()

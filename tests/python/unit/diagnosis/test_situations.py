@@ -30,7 +30,8 @@ def test_every_recording_has_a_situation():
 
 @pytest.mark.parametrize("name", SITUATIONS)
 def test_conclusion_names_the_cause_and_no_other(name):
-    situation, snapshot = SITUATIONS[name], snapshot_of(load(name))
+    situation = SITUATIONS[name]
+    snapshot = snapshot_of(load(name))
     assert situation.matches(snapshot.conclusion), " ".join(snapshot.conclusion)
     assert snapshot.progress.state == situation.state
     assert snapshot.slowest_rank == situation.slowest_rank
@@ -41,7 +42,8 @@ def test_conclusion_names_the_cause_and_no_other(name):
     "name", ["stuck_loader", "rank_0_evaluates", "uneven_batches", "new_group_of_members"]
 )
 def test_stall_warning_ends_like_the_conclusion(name, monkeypatch):
-    entries, values = load(name), {}
+    entries = load(name)
+    values = {}
     waiter = entries[max(WaitGraph(entries).waits)]
 
     def setdefault(rank, key, value, ttl_s, timeout_s):

@@ -66,7 +66,9 @@ def text_of(reports: list[RankReport]) -> str:
 
 
 def cycle(**fields: Any) -> list[RankReport]:
-    a, b, c = ("a", [0, 1]), ("b", [1, 2]), ("c", [0, 2])
+    a = ("a", [0, 1])
+    b = ("b", [1, 2])
+    c = ("c", [0, 2])
     return job(
         [group(*a, call(**fields)), group(*c), group("d", [0, 3])],
         [group(*a), group(*b, call())],

@@ -70,8 +70,10 @@ def test_graph_is_recognized(group: None) -> None:
         dist.all_reduce(result, async_op=True).wait()
         return result
 
-    tensor, function = torch.ones(1), callers.is_called_by_graph
-    graph, compiled = make_fx(step)(tensor), aot_function(step, nop)
+    tensor = torch.ones(1)
+    function = callers.is_called_by_graph
+    graph = make_fx(step)(tensor)
+    compiled = aot_function(step, nop)
     compiled(tensor)
     assert results_of(function, lambda: graph(tensor)) == {True}
     assert results_of(function, lambda: torch.fx.Interpreter(graph).run(tensor)) == {True}
@@ -90,7 +92,8 @@ def test_dynamo_is_recognized(hvd: Any) -> None:
 
 @pytest.mark.parametrize("method", ["step", "unscale_"])
 def test_scaler_is_found(hvd: Any, method: str) -> None:
-    model, scaler = torch.nn.Linear(1, 1), torch.amp.GradScaler("cpu")
+    model = torch.nn.Linear(1, 1)
+    scaler = torch.amp.GradScaler("cpu")
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()))
     scaler.scale(model(torch.ones(1)).sum()).backward()
     assert results_of(callers.calling_scaler, lambda: optimizer.param_groups) == {None}
@@ -114,7 +117,8 @@ def test_backend_of_init_process_group_is_found(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("is_reentrant", [True, False])
 def test_reentrant_checkpoint_is_recognized(is_reentrant: bool) -> None:
-    layer, results = torch.nn.Linear(1, 1), []
+    layer = torch.nn.Linear(1, 1)
+    results = []
     layer.weight.register_hook(lambda _: results.append(callers.is_in_reentrant_checkpoint()))
     checkpoint(layer, torch.ones(1, requires_grad=True), use_reentrant=is_reentrant).backward()
     assert results == [is_reentrant]
@@ -162,7 +166,8 @@ def stacks_during(action: Any) -> list[str]:
 
 
 def test_diagnosis_recognizes_the_passes_of_ddp(group: None) -> None:
-    model, tensor = DistributedDataParallel(torch.nn.Linear(1, 1)), torch.ones(1)
+    model = DistributedDataParallel(torch.nn.Linear(1, 1))
+    tensor = torch.ones(1)
     assert any(map(call_site.reduces_gradients, stacks_during(model(tensor).backward)))
     assert any(map(call_site.is_in_ddp_forward, stacks_during(lambda: model(tensor))))
     assert not any(map(call_site.is_in_ddp_forward, stacks_during(lambda: model.module(tensor))))

@@ -19,7 +19,8 @@ def test_ranks_share_equal_tensors_also_on_a_host_that_has_grown(initial_ranks, 
     host = CheckpointMemory(range(initial_ranks))
     descriptors = [host.fds_for(rank)[MEMORY] for rank in range(2)]
     memories = [CommitMemory([os.dup(fd) for fd in fds]) for fds in descriptors]
-    weight, commit = torch.rand(1 << 20), Commit(number=1, group=1, serial=1)
+    weight = torch.rand(1 << 20)
+    commit = Commit(number=1, group=1, serial=1)
     monkeypatch.setattr("hora.runtime.local_size", lambda: 2)
     for rank, memory in enumerate(memories):
         monkeypatch.setattr("hora.runtime.local_rank", lambda rank=rank: rank)

@@ -212,7 +212,8 @@ def test_file_and_directory_are_synced_before_rotation(tmp_path, monkeypatch):
 
 
 def test_last_due_commit_is_written_although_the_writer_is_busy(tmp_path, monkeypatch):
-    started, proceed = threading.Event(), threading.Event()
+    started = threading.Event()
+    proceed = threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: started.set() or proceed.wait())
     checkpoint = DiskCheckpoint(tmp_path, every=1)
     for number in (1, 2, 3):

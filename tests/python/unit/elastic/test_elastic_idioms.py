@@ -66,7 +66,8 @@ def test_reference_follows_a_parameter_that_pruning_renames(hvd):
 
 def train_epochs(hvd, kind, failure, place):
     """Returns the samples of two calls, each of two epochs. The step ``failure`` fails once."""
-    model, failures = nn.Linear(1, 1), [failure]
+    model = nn.Linear(1, 1)
+    failures = [failure]
     if kind == "Shards":
         sampler = hvd.elastic.Shards(model, range(3), 1, batch_size=1)
         loader = torch.utils.data.DataLoader(range(3), batch_sampler=sampler)

@@ -202,7 +202,8 @@ def test_commit_after_break_does_not_change_the_loader(hvd):
 
 def test_pass_that_was_left_for_a_joining_rank_is_resumed(hvd):
     """The state is saved after the exception has ended the loop."""
-    loader, seen = StatefulDataLoader(DATA), []
+    loader = StatefulDataLoader(DATA)
+    seen = []
 
     @hvd.elastic.run
     def train(state):
@@ -385,7 +386,8 @@ def test_only_an_iterator_from_before_the_recovery_warns(hvd, make, recwarn):
     def messages():
         return [str(item.message) for item in recwarn if "this iterator" in str(item.message)]
 
-    loader, unrelated = make(hvd), iter(DataLoader([1]))
+    loader = make(hvd)
+    unrelated = iter(DataLoader([1]))
     old = iter(loader)
     state = hvd.elastic.TorchState(data=loader.sampler if loader.persistent_workers else loader)
     state.sync()

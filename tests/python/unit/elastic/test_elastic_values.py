@@ -110,7 +110,9 @@ def test_no_pickle_is_honored(hvd, monkeypatch):
 
 def test_objects_that_the_script_refers_to_are_restored_in_place(hvd):
     models = [torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)]
-    meter, history, center = Meter(), [], np.zeros(2)
+    meter = Meter()
+    history = []
+    center = np.zeros(2)
     scale = torch.nn.Parameter(torch.ones(1))
     generators = torch.Generator(), random.Random(1), np.random.RandomState(1)
     state = hvd.elastic.TorchState(
@@ -161,7 +163,8 @@ def test_optimizer_state_keeps_the_memory_format_of_its_parameter(hvd):
 def test_failed_first_sync_keeps_what_the_script_has_loaded(hvd, monkeypatch, kind):
     state = getattr(hvd.elastic, kind)(step=0)
     state.step = 40
-    broadcast, errors = state._broadcast_from, [HoraError("gone")]
+    broadcast = state._broadcast_from
+    errors = [HoraError("gone")]
 
     def fail_once(root):
         if errors:

@@ -338,7 +338,8 @@ def failed(slot: int, code: int = -9, is_member: bool = True) -> Rank:
 
 
 def test_slot_that_made_progress_is_always_restarted():
-    job, policy = FakeTransport(1, min_size=1), RestartPolicy(ElasticSpec(1))
+    job = FakeTransport(1, min_size=1)
+    policy = RestartPolicy(ElasticSpec(1))
     job.receive(0, protocol.MadeProgress())
     for _ in range(10):
         policy.record_start(job.ranks[0])

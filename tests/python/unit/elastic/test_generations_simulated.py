@@ -181,7 +181,9 @@ class TimedSimulation(Simulation):
 
     def join(self, slot: int) -> None:
         if slot in self.members and not self.members & self.waiting:
-            self.member_wait_s, self.stops, self.left_generation = 0.0, 0, self.current.number
+            self.member_wait_s = 0.0
+            self.stops = 0
+            self.left_generation = self.current.number
         if slot not in self.members and not self.waiting - self.members:
             self.join_wait_s = 0.0
         super().join(slot)

@@ -59,7 +59,8 @@ def test_state_is_complete_when_all_ranks_have_written(open_snapshot, ranks):
         assert reader.restore_tensors(own, key) is None
         write(open_snapshot(), key, rank, 3.5)
     assert "image" not in [name for name, one in own["model"].items() if torch.is_tensor(one)]
-    found, expected = reader.restore_tensors(own, key), state(3.5)
+    found = reader.restore_tensors(own, key)
+    expected = state(3.5)
     assert found["epoch"] == 3.5
     moments = [one["optimizer"]["state"][0] for one in (found, expected)]
     for name, other in (expected["model"] | moments[1]).items():
@@ -83,7 +84,8 @@ def test_previous_state_stays_complete_while_the_next_is_written(open_snapshot):
 
 
 def test_partially_written_state_is_not_read(open_snapshot):
-    snapshot, key = open_snapshot(), StateKey(1, 1, 1)
+    snapshot = open_snapshot()
+    key = StateKey(1, 1, 1)
     own = write(snapshot, key, 0, 1)
 
     class Broken(torch.Tensor):
@@ -102,7 +104,9 @@ def test_partially_written_state_is_not_read(open_snapshot):
 
 
 def test_fences_separate_the_entries_from_the_tensors(open_snapshot, monkeypatch):
-    snapshot, old, new = open_snapshot(), StateKey(1, 1, 1), StateKey(1, 3, 1)
+    snapshot = open_snapshot()
+    old = StateKey(1, 1, 1)
+    new = StateKey(1, 3, 1)
     specs = {"x": (torch.float32, (1,))}
     snapshot.write(old, 0, {"x": torch.ones(1)})
     steps = []

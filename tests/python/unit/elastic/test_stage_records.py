@@ -58,12 +58,14 @@ def test_signature_has_plain_arguments_and_the_variables_of_enclosing_loops():
     def train():
         return signature_of(train, [0.5, model], {"name": "a"}, sys._getframe(1))
 
-    model, found = torch.nn.ReLU(), []
+    model = torch.nn.ReLU()
+    found = []
     for earlier in range(2):
         found = [earlier]
     for fold, (name, _) in enumerate([("x", [])]):  # noqa: B007
         other = torch.nn.ReLU()
-        reference, found = weakref.ref(other), train()
+        reference = weakref.ref(other)
+        found = train()
         del other
         assert reference() is None
     assert found == "train(0.5, ReLU, name='a') with fold=0, name='x', _=list"

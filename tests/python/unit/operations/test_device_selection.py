@@ -14,7 +14,8 @@ from hora.torch.operations import devices
 @pytest.fixture
 def gpus(hvd, monkeypatch):
     """Returns a function that makes PyTorch report the given number of GPUs."""
-    chosen, of_engine = [], []
+    chosen = []
+    of_engine = []
 
     def choose_device(index):  # the engine's own function needs the CUDA plugin
         if of_engine not in ([], [index]):

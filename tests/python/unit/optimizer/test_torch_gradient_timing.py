@@ -57,7 +57,8 @@ def test_further_and_discarded_passes_cost_nothing_without_overlap(engine, model
 
 def test_sparse_and_missing_gradients_are_submitted_in_the_same_step(engine, hvd):
     table = torch.nn.Embedding(6, 2, sparse=True)
-    head, unused = torch.nn.Linear(2, 2), torch.nn.Parameter(torch.ones(3))
+    head = torch.nn.Linear(2, 2)
+    unused = torch.nn.Parameter(torch.ones(3))
     sgd = torch.optim.SGD([*table.parameters(), *head.parameters(), unused], lr=1.0)
     optimizer = hvd.DistributedOptimizer(sgd, overlap=False)
     head(table(torch.tensor([1]))).sum().backward()

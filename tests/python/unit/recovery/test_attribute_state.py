@@ -21,9 +21,14 @@ class Meter:
 class Model(torch.nn.Linear):
     def __init__(self, path):
         super().__init__(2, 2)
-        self.path, self.is_first, self.history, self.meter = path, False, [], Meter()
-        self.view, self.gain = self.weight.data, torch.zeros(1, requires_grad=True)
-        self.counts, self.generator = numpy.zeros(2), random.Random(0)
+        self.path = path
+        self.is_first = False
+        self.history = []
+        self.meter = Meter()
+        self.view = self.weight.data
+        self.gain = torch.zeros(1, requires_grad=True)
+        self.counts = numpy.zeros(2)
+        self.generator = random.Random(0)
         self.register_buffer("cache", torch.zeros(1), persistent=False)
 
 
@@ -42,14 +47,18 @@ def commit(state):
 def test_changes_survive_two_restarts_and_the_rest_stays_as_the_script_has_set_it():
     first, state = start("attempt 0")
     first.history.append({"loss": torch.ones(1)})
-    first.meter.total, first.added, first.counts[1] = 3, (1, "a"), 4
+    first.meter.total = 3
+    first.added = (1, "a")
+    first.counts[1] = 4
     for tensor in (first.cache, first.gain, first.weight):
         tensor.data += 5
     first.generator.random()
     first.eval().bias.requires_grad_(False)
     for path in ("attempt 1", "attempt 2"):
-        saved, (model, state) = commit(state), start(path)
-        history, gain = model.history, model.gain
+        saved = commit(state)
+        model, state = start(path)
+        history = model.history
+        gain = model.gain
         model.is_first = True  # as a repeated hook does
         assert state.load(saved) == []
         assert (model.path, model.is_first, model.training) == (path, False, False)
@@ -75,7 +84,8 @@ def test_own_schedulers_and_the_buffers_of_this_rank_are_restored():
         model.schedule = torch.optim.lr_scheduler.StepLR(model.optimizer, 1, 0.5)
         return model, state
 
-    (first, saved), (model, state) = start_with_scheduler(), start_with_scheduler()
+    first, saved = start_with_scheduler()
+    model, state = start_with_scheduler()
     first.optimizer.step()
     first.schedule.step()
     first.count += 3
@@ -86,8 +96,10 @@ def test_own_schedulers_and_the_buffers_of_this_rank_are_restored():
 
 @pytest.mark.parametrize("name", ["activation", "weight"])
 def test_replaced_module_or_new_hook_is_named(name):
-    (first, saved), (model, state) = start(""), start("")
-    first.activation, model.activation = torch.nn.ReLU(), torch.nn.ReLU()
+    first, saved = start("")
+    model, state = start("")
+    first.activation = torch.nn.ReLU()
+    model.activation = torch.nn.ReLU()
     if name == "weight":
         first.weight.register_hook(torch.zeros_like)
     else:

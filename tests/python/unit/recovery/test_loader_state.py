@@ -16,7 +16,8 @@ from torch.utils.data import DataLoader, Dataset, Subset  # noqa: E402
 
 class Noise(Dataset):
     def __init__(self):
-        self.first, self.second = numpy.random.default_rng(0), random.Random(0)
+        self.first = numpy.random.default_rng(0)
+        self.second = random.Random(0)
 
     def __getitem__(self, index):
         return self.first.random() + self.second.random()
@@ -34,7 +35,8 @@ class Masking:
 
 class Counting:
     def __init__(self):
-        self.calls, self.inner = 0, Masking()
+        self.calls = 0
+        self.inner = Masking()
 
     def __call__(self, items):
         self.calls += 1

@@ -115,7 +115,8 @@ def starts_of(ends, own_step=None):
         TrainingCall._settings.clear()
         position = Position({}, is_seeded=True, is_ambiguous=False)
         call = TrainingCall({}, position, torch.nn.Identity(), lambda: own_step)
-        call.data, call._fixed_interval = DataDigest(is_complete=True), 5
+        call.data = DataDigest(is_complete=True)
+        call._fixed_interval = 5
         starts.append(5 if call.checkpoint else own_step if end != "commit" else 0)
         call.begin(step := starts[-1] or 0)
         if end == "commit":

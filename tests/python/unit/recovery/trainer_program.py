@@ -33,7 +33,8 @@ def train(data, weight=0.0, name="a", seed=None):
     torch.seed() if seed is None else torch.manual_seed(seed)
     model = torch.nn.Linear(1, 1)  # with a random bias
     model.weight.data.fill_(weight)
-    call, start = TrainingCall({}, position_of(None), model), 0
+    call = TrainingCall({}, position_of(None), model)
+    start = 0
     call.data = data_digest([data])
     if call.checkpoint:
         start, model.weight.data = torch.load(call.checkpoint / "model")

@@ -94,7 +94,8 @@ def test_the_key_is_not_in_core_dumps(launcher):
     key = detect(launcher.assign(), timeout=0).key
     assert key == bytes.fromhex(KEY)
     address = ctypes.addressof(ctypes.c_char.from_buffer(key.obj))
-    flags, inside = "", False
+    flags = ""
+    inside = False
     for line in Path("/proc/self/smaps").read_text().splitlines():
         if match := re.match(r"([0-9a-f]+)-([0-9a-f]+) ", line):
             inside = int(match[1], 16) <= address < int(match[2], 16)

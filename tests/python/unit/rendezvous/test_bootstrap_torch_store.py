@@ -25,7 +25,9 @@ class BasicStore:
 
     def __init__(self) -> None:
         store = dist.HashStore()
-        self.set, self.get, self.add = store.set, store.get, store.add
+        self.set = store.set
+        self.get = store.get
+        self.add = store.add
 
     def check(self, keys):
         raise RuntimeError("not implemented")
@@ -35,7 +37,8 @@ class CountingStore:
     """Counts the calls of a store and of its clones by method."""
 
     def __init__(self, store, calls):
-        self.underlying_store, self._calls = store, calls
+        self.underlying_store = store
+        self._calls = calls
 
     def __getattr__(self, name):
         method = getattr(self.underlying_store, name)
@@ -69,7 +72,8 @@ class Rank:
     """One process. Rank 0 replies with the names of all processes."""
 
     def __init__(self, store, rank, name="new", size=3, timeout=TIMEOUT_S):
-        self._record, self._size = RankRecord(rank, host_name=name), size
+        self._record = RankRecord(rank, host_name=name)
+        self._size = size
         self.is_waiting = threading.Event()
         self.store = TorchStore(store, rank, size, timeout, self.is_waiting.set)
 
@@ -103,7 +107,8 @@ def time_out(store, rank):
 @pytest.mark.skipif(not hasattr(dist.Store, "clone"), reason="needs Store.clone")
 def test_store_calls_per_rank_depend_neither_on_the_size_nor_on_the_wait(start):
     def most_calls(size, run):
-        server, calls = tcp_store(), [collections.Counter() for _ in range(size)]
+        server = tcp_store()
+        calls = [collections.Counter() for _ in range(size)]
         ranks = [Rank(CountingStore(server, calls[rank]), rank, size=size) for rank in range(size)]
         assert len(set(run(start, ranks))) == 1
         ranks[0].store.clear()

@@ -54,7 +54,8 @@ def test_sizes_use_the_unit_that_is_exact():
 
 def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     path = tmp_path / "comparisons.json"
-    win, loss = Row({"hora": 2e-6, "Gloo": 9e-3, "MPI": 8e-6}), Row({"hora": 2e-3, "MPI": 1e-3})
+    win = Row({"hora": 2e-6, "Gloo": 9e-3, "MPI": 8e-6})
+    loss = Row({"hora": 2e-3, "MPI": 1e-3})
     one_host = {"allreduce, 4 B": win, "broadcast, 1 MiB": win}
     results.save(path, {"one-host": one_host}, RUN.format("abc1234"))
     later = {"one-host": {"broadcast, 1 MiB": loss}}
@@ -189,7 +190,8 @@ def test_goals_record_the_tables_of_the_page(monkeypatch):
     monkeypatch.setattr(peers, "mpiexec", lambda name: [])
     monkeypatch.setattr(peers, "build_deepspeed", Path)
     monkeypatch.setattr(peers, "install_horovod", Path)
-    bench, recorded = Bench(reference_python="python"), set()
+    bench = Bench(reference_python="python")
+    recorded = set()
     timing = network_goals.Timing({"hora": 1.0, "Gloo": 1.0}, 0)
     monkeypatch.setattr(network_goals, "time_libraries", lambda *_, **__: timing)
     for name in ("emulated", "all_libraries"):
@@ -257,7 +259,8 @@ def test_emulated_step_that_does_not_average_gradients_fails_its_check(monkeypat
 
 
 def test_suspended_ranks_run_only_during_calls():
-    ranks, (near, far) = jobs.SuspendedRanks(), multiprocessing.Pipe()
+    ranks = jobs.SuspendedRanks()
+    near, far = multiprocessing.Pipe()
     ranks.connections.append(near)
     code = "from benchmarks.cluster.ranks import *; serve(Connection(0))"
     with far, subprocess.Popen([sys.executable, "-c", code], stdin=far, cwd=results.ROOT) as rank:
@@ -275,7 +278,8 @@ class FakeJobs:
     """Two ranks on which variant ``index`` takes ``seconds[index]``; one is twice as fast."""
 
     def __init__(self):
-        self.seconds, self.turns = [], []
+        self.seconds = []
+        self.turns = []
         self.connections = [None, None]
 
     def get(self, spec):
@@ -319,7 +323,8 @@ def test_allreduce_that_does_nothing_fails_its_check(monkeypatch):
 def test_timed_collectives_send_no_zeros(monkeypatch, op):
     monkeypatch.setattr(worker, "size", 2)
     monkeypatch.setattr(collectives, "check", lambda *_: None)
-    (source, output), inputs = collectives.buffers(op, 256), []
+    source, output = collectives.buffers(op, 256)
+    inputs = []
 
     def call():
         inputs.append(source.clone())

@@ -31,12 +31,14 @@ class HostGroup:
     """
 
     def __init__(self, process_set: ProcessSet, op_name: str) -> None:
-        self._process_set, self._op_name = process_set, op_name
+        self._process_set = process_set
+        self._op_name = op_name
         self._own, self._set_size = rank_in_set(process_set)
         present = self._gather_number(1)
         ranks = enumerate(process_set.ranks)
         self._members = [at for at, rank in ranks if present[at] and is_on_this_host(rank)]
-        self.index, self.size = self._members.index(self._own), len(self._members)
+        self.index = self._members.index(self._own)
+        self.size = len(self._members)
         self.total = sum(present)
 
     def gather(self, data: bytes) -> list[bytes]:

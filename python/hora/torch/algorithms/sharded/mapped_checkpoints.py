@@ -53,5 +53,6 @@ def _discard_private_pages(start: int, stop: int) -> None:
     """Frees the written pages within a range. Other tensors may keep the file mapped."""
     start, stop = start + -start % mmap.PAGESIZE, stop - stop % mmap.PAGESIZE
     if start < stop:
-        address, length = ctypes.c_void_p(start), ctypes.c_size_t(stop - start)
+        address = ctypes.c_void_p(start)
+        length = ctypes.c_size_t(stop - start)
         ctypes.CDLL(None).madvise(address, length, mmap.MADV_DONTNEED)

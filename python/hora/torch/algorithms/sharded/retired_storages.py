@@ -51,7 +51,9 @@ def release_retired_storages() -> bool:
     """Frees the storages that no thread reads any more. Returns whether there were any."""
     if not _retired:
         return False
-    positions, running, now = possible_readers(), _running_threads(), time.monotonic()
+    positions = possible_readers()
+    running = _running_threads()
+    now = time.monotonic()
     for each in _retired:
         is_old = now - each.replaced_at > _GRACE_PERIOD_S
         for thread, position in list(each.readers.items()):

@@ -49,7 +49,8 @@ def assign(parameters: Sequence[torch.Tensor], ranks: int, *, splits: bool) -> l
             pieces[rank].append(_piece(parameter, 0, parameter.numel()))
             loads[rank] += parameter.numel()
         return pieces
-    total, offset = sum(map(torch.numel, parameters)), 0
+    total = sum(map(torch.numel, parameters))
+    offset = 0
     for parameter in parameters:
         count = parameter.numel()
         if count <= _ALIGNMENT or not parameter.is_contiguous():
@@ -88,7 +89,9 @@ class ShardLayout:
         is_fused: bool, keeps_identity: bool,
     ) -> None:  # fmt: skip
         """With ``keeps_identity``, the optimizer gets the parameters themselves, not stand-ins."""
-        self.host, self.parameters, self._keeps_identity = host, parameters, keeps_identity
+        self.host = host
+        self.parameters = parameters
+        self._keeps_identity = keeps_identity
         self._signature = _signature(parameters)
         templates = [torch.empty_like(parameter, device="meta") for parameter in parameters]
         self.memory, shared = host.allocate(templates)
@@ -182,7 +185,8 @@ def _batches(pieces: Sequence[Piece], size: int, limit: int) -> Iterator[list[Pi
         for chunk in chunks:
             if filled >= limit:
                 yield batch
-                batch, filled = [], 0
+                batch = []
+                filled = 0
             batch.append(chunk)
             filled += chunk.stop - chunk.start
     yield batch

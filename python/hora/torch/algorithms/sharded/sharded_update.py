@@ -79,7 +79,8 @@ class ShardedUpdate(Strategy):
     def _on_attach(self, settings: OptimizerSettings) -> None:
         """Validates the parameters. The first step allocates the shared memory."""
         self._check_devices(parameters_of(self.optimizer))
-        self._process_set, self._op = settings.process_set, settings.op
+        self._process_set = settings.process_set
+        self._op = settings.op
         self._settings = settings
         fallback = "ShardedUpdate falls back to AllReduce()"
         self._check = SplitCheck(self.optimizer, settings, fallback, moves_state=True)
@@ -319,7 +320,8 @@ class ShardedUpdate(Strategy):
     def _make_layout(self, parameters: list[torch.Tensor]) -> ShardLayout:
         self._check_devices(parameters)
         self._drop_layout()
-        self._reset_count, self._steps = reset_count(), 0
+        self._reset_count = reset_count()
+        self._steps = 0
         self._compare_states(parameters)
         copy_from_mapped_checkpoints(parameters)
         (objections,) = self._sum(not self._reduces_in_update())  # overlap may differ between ranks
@@ -349,7 +351,8 @@ class ShardedUpdate(Strategy):
         optimizer = self.optimizer
         sharded = set(layout.parameters)
         replicated = [p for p in parameters_of(optimizer) if p not in sharded]
-        fits, updated = self._state.covers(layout), []
+        fits = self._state.covers(layout)
+        updated = []
         gradient: torch.Tensor | None  # of one share, averaged
         for batch in layout.batches:
             states = [(each.piece, self._state.state_of(optimizer, each.piece)) for each in batch]
@@ -406,7 +409,8 @@ class ShardedUpdate(Strategy):
         self.reducer.assign_names()
         tensor = torch.tensor(numbers, dtype=torch.int64, device="cpu")
         # A name that keeps its shape is negotiated from the cache.
-        name, process_set = f"{self._op_name()}.{len(numbers)}", self._process_set
+        name = f"{self._op_name()}.{len(numbers)}"
+        process_set = self._process_set
         return allreduce_(tensor, name=name, op=ReduceOp.SUM, process_set=process_set).tolist()
 
 
@@ -437,7 +441,8 @@ def describe_overlap(
 
 def checksum_of(values: Iterable[object]) -> int:
     """Returns the sum, modulo 2**32, of the CRCs of tensors and plain data. Ignores other types."""
-    tensors, total = [], 0
+    tensors = []
+    total = 0
     for value in values:
         if isinstance(value, torch.Tensor):
             if value.layout is torch.strided:

@@ -119,7 +119,8 @@ class _Buffer:
     """This rank's buffer for one gradient."""
 
     def __init__(self, shared: SharedTensor, bypasses_cache: bool) -> None:
-        self.shared, self._bypasses_cache = shared, bypasses_cache
+        self.shared = shared
+        self._bypasses_cache = bypasses_cache
         self._mapped: tuple[Mapping, torch.Tensor] | None = None
         self._storage: weakref.ref[torch.UntypedStorage] | None = None  # of the last gradient
         self._replaced: torch.UntypedStorage | None = None  # until the next move; see set_data

@@ -77,7 +77,8 @@ class SharedState:
 
     def store(self, piece: Piece, state: State) -> bool:
         """Writes a piece's new state to shared memory. Returns False if it does not fit there."""
-        shared, tensors = self._tensors.get(piece.parameter, {}), _tensors_of(state)
+        shared = self._tensors.get(piece.parameter, {})
+        tensors = _tensors_of(state)
         if shared.keys() != tensors.keys():
             return False
         for key, value in tensors.items():

@@ -65,7 +65,8 @@ class Mapping(_core.HostMapping):
         self.nbytes = source.tensor.nbytes
         super().__init__(source.memory, source.offset, self.nbytes, is_shared)
         self.memory: HostMemory | None = source.memory
-        self.offset, self.is_shared = source.offset, is_shared
+        self.offset = source.offset
+        self.is_shared = is_shared
         _mappings[self.address] = self
 
     def maps(self, source: SharedTensor) -> bool:
@@ -75,12 +76,15 @@ class Mapping(_core.HostMapping):
     def follow(self, memory: HostMemory, offset: int) -> None:
         """Discards the current values, and maps a range of memory copy-on-write."""
         self.remap(memory, offset, False)
-        self.memory, self.offset, self.is_shared = memory, offset, False
+        self.memory = memory
+        self.offset = offset
+        self.is_shared = False
 
     def detach(self) -> None:
         """Replaces the mapped memory by a private copy."""
         super().detach()
-        self.memory, self.is_shared = None, False
+        self.memory = None
+        self.is_shared = False
 
 
 class SharedTensor:
@@ -96,7 +100,8 @@ class SharedTensor:
     """
 
     def __init__(self, memory: HostMemory, offset: int, template: torch.Tensor) -> None:
-        self.memory, self.offset = memory, offset
+        self.memory = memory
+        self.offset = offset
         self.tensor = tensor_over(memoryview(memory)[offset:], template)
         self.form = form_of(self.tensor)
         self.is_mappable = _is_large(template)
@@ -163,7 +168,8 @@ def form_of(tensor: torch.Tensor) -> tuple[torch.Size, tuple[int, ...], torch.dt
 
 def offsets_of(templates: list[torch.Tensor]) -> list[int]:
     """Returns an offset in a ``HostMemory`` for each tensor, followed by the total size."""
-    offsets, end = [], 0
+    offsets = []
+    end = 0
     for template in templates:
         alignment = mmap.PAGESIZE if _is_large(template) else _CACHE_LINE_BYTES
         offsets.append(end + -end % alignment)

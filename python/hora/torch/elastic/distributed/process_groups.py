@@ -103,7 +103,8 @@ class GroupRecovery:
                 store = _open_store(arguments.get("timeout") or default_pg_timeout)
                 self._generation = _assignment().generation
         if store is None:
-            store, (rank, size) = HashStore(), _initial_position()
+            store = HashStore()
+            rank, size = _initial_position()
         else:
             rank, size = runtime.rank(), runtime.size()
         self._is_initializing = True
@@ -140,7 +141,8 @@ class GroupRecovery:
         """Encloses one call of the training function."""
         was_in_setup, self._is_in_setup = self._is_in_setup, False
         is_first, self._has_joined = not self._has_joined, True
-        existing, group_count = list(_world.pg_map), _world.group_count
+        existing = list(_world.pg_map)
+        group_count = _world.group_count
         model_counts = [(group, group.model_count) for group in _groups()]
         attributes = getattr(state, "__dict__", {})
         by_slot = allows_new_root(state)

@@ -195,7 +195,8 @@ class Contents:
         encoded: dict[str, Any] = self.encoding().encode(data, "the state")
         encoded |= self.encoding(refers_to_parts=True).encode(referring, "the state")
         for name, (_, state, extra) in kept.items():
-            encoded[name], encoded[EXTRA][name] = state, extra
+            encoded[name] = state
+            encoded[EXTRA][name] = extra
         return encoded
 
     def capture_values(self) -> dict[str, Any]:

@@ -40,7 +40,8 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     batches = loader.batch_sampler
     sources = loader.dataset, loader.sampler, batches, getattr(batches, "sampler", None)
     resumed = [_interrupted.pop(id(source), None) is not None for source in sources]
-    has_workers, is_stateful = loader.num_workers > 0, hasattr(loader, "state_dict")
+    has_workers = loader.num_workers > 0
+    is_stateful = hasattr(loader, "state_dict")
     _passes[iterator] = _Pass(sources, has_workers, weakref.ref(loader), is_stateful)
     if loader.num_workers:
         _loaders[id(loader)] = loader

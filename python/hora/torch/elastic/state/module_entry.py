@@ -39,7 +39,8 @@ class ModuleEntry(RankLocalEntry):
         """Returns the ``state_dict`` and the extra values that it omits."""
         state = dict(self.value.state_dict())
         extra = capture_gradients(dict(self.value.named_parameters()))
-        extra["eval"], extra["buffers"] = [], {}
+        extra["eval"] = []
+        extra["buffers"] = {}
         for path, module in self.value.named_modules():
             prefix = f"{path}." if path else ""
             if not module.training:

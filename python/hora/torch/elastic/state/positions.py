@@ -109,7 +109,8 @@ class StatefulLoaderEntry(PositionEntry):
 
     def capture(self) -> tuple[Any, Extra]:
         """Returns the position, and the epoch and the generators that it omits."""
-        loader, sampler = self.value, self._sampler
+        loader = self.value
+        sampler = self._sampler
         generators = [item.get_state() for item in self._generators()]
         extra: Extra = {"generators": generators, "parts": {}}
         if isinstance(sampler, TorchSampler):
@@ -142,7 +143,8 @@ class StatefulLoaderEntry(PositionEntry):
 
     def load(self, state: Any, extra: Extra | None) -> None:
         """Ends the current pass, and makes the next one resume at the position."""
-        loader, extra = self.value, extra or {}
+        loader = self.value
+        extra = extra or {}
         loader._iterator = loader.next_iter_state = None
         record_saved_pass(self.name, loader, is_unfinished=False)
         loader._initial_iter_for_state_dict = False
@@ -165,7 +167,8 @@ class StatefulLoaderEntry(PositionEntry):
 
     def _resume_pass(self) -> Any:
         """Creates the first iterator after ``load``. A resumed pass draws no random numbers."""
-        loader, sampler = self.value, self._sampler
+        loader = self.value
+        sampler = self._sampler
         del loader._get_iterator
         if loader.next_iter_state is None:
             return loader._get_iterator()
@@ -186,7 +189,8 @@ class StatefulLoaderEntry(PositionEntry):
 def _set_epoch(sampler: Any, epoch: int) -> None:
     """Also clears the position of torchdata's sampler, which would apply it to the new epoch."""
     if epoch != sampler.epoch:
-        sampler.yielded, sampler.next_yielded = 0, None
+        sampler.yielded = 0
+        sampler.next_yielded = None
     type(sampler).set_epoch(sampler, epoch)
 
 

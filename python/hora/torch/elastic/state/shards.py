@@ -58,7 +58,8 @@ class Shards:
         if count < 1 or batch_size < 1:
             raise UsageError(f"Shards(count={count}, batch_size={batch_size}): both must be >= 1")
         self._model = model
-        self._count, self._batch_size = count, batch_size
+        self._count = count
+        self._batch_size = batch_size
         self._sampler = DistributedSampler(dataset, 1, 0, **options)  # the global sample order
         self._step = 0  # within the epoch
         self._given: list[TensorWeakRef] = []  # the gradients of the last step
@@ -119,7 +120,8 @@ class Shards:
         is_complete = self._done == len(self._shards)
         if is_complete:
             self._set_gradients(self._sum_over_ranks() / self._count)
-            self._sums, self._done = {}, 0
+            self._sums = {}
+            self._done = 0
             self._step += 1
         self._seed()
         return is_complete
@@ -198,10 +200,12 @@ def _shards_of(count: int, size: int, rank: int) -> range:
 
 def _insert(sums: _Sums[_Value], shard: int, value: _Value) -> None:
     """Inserts a shard, and merges it with its left siblings as far up the tree as possible."""
-    level, index = 0, shard
+    level = 0
+    index = shard
     while index % 2 and (level, index - 1) in sums:
         value = sums.pop((level, index - 1)) + value
-        level, index = level + 1, index // 2
+        level = level + 1
+        index = index // 2
     sums[level, index] = value
 
 

@@ -49,7 +49,8 @@ def check_saved_pass(iterator: Any) -> None:
 
 def _caller() -> str:
     """Returns the files and lines of the two innermost frames outside of hora."""
-    frame, places = inspect.currentframe(), list[str]()
+    frame = inspect.currentframe()
+    places = list[str]()
     while frame and len(places) < 2:
         if not frame.f_globals.get("__name__", "").startswith("hora."):
             places.append(f"{frame.f_code.co_filename}:{frame.f_lineno}")

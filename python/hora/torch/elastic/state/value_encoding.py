@@ -93,7 +93,8 @@ class ValueEncoding:
         refers_to_parts: bool = False,
     ) -> None:
         self.has_shards = False
-        self._parts, self._refers_to_parts = Parts(objects), refers_to_parts
+        self._parts = Parts(objects)
+        self._refers_to_parts = refers_to_parts
         self._objects = objects
         self._names = {id(value): name for name, value in objects.items()}
         self._pickle_error = pickle_error
@@ -133,7 +134,8 @@ class ValueEncoding:
             return data
         if TAG not in data:
             return {key: self.decode(item) for key, item in data.items()}
-        tag, parts = data[TAG], self.decode(data["parts"])
+        tag = data[TAG]
+        parts = self.decode(data["parts"])
         if tag in ("reference", "part", "DTensor"):
             return self._resolve(tag, parts)
         return self._unpickle(parts) if tag == "pickle" else _DECODERS[tag](parts)

@@ -79,7 +79,8 @@ class CommitMemory(Snapshot):
                 group, self._frozen_key.number + 1 if is_same_group else group % 2, ranks
             )
             self._frozen.write(key, rank, tensors)
-            self._frozen_key, self._frozen_content = key, content
+            self._frozen_key = key
+            self._frozen_content = content
         return self._frozen_key, placeholders
 
     def commits(self, *, of_any_stage: bool = False) -> list[Commit]:

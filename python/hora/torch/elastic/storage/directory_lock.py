@@ -35,7 +35,8 @@ class DirectoryLocks:
         if directory in self._descriptors:
             return
         self.job = self.job or new_job_offset()
-        fd, other = None, None
+        fd = None
+        other = None
         try:
             fd = os.open(directory / ".lock", os.O_RDONLY | os.O_CREAT, 0o666)
             fcntl.lockf(fd, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, self.job)

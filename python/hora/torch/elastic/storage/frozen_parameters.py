@@ -33,7 +33,8 @@ class FrozenParameters:
     def find_unchanged(self, objects: Mapping[str, Any]) -> Unchanged:
         """Reads the frozen parameters of the modules among ``objects``."""
         tensors: dict[str, dict[str, torch.Tensor]] = {}
-        checksums, described = {}, []
+        checksums = {}
+        described = []
         previous, self._checksums = self._checksums, {}
         for name, module in sorted(objects.items()):
             if not isinstance(module, torch.nn.Module):
@@ -54,7 +55,8 @@ def split_unchanged(
     data: dict[str, Any], unchanged: Unchanged
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Returns a captured state with None in place of the unchanged parameters, and those."""
-    rest, found = dict(data), {}
+    rest = dict(data)
+    found = {}
     for name, tensors in unchanged.tensors.items():
         state = data[name]  # a state_dict hook may have renamed or replaced a parameter
         keys = [
@@ -62,7 +64,8 @@ def split_unchanged(
             for key, item in tensors.items()
             if isinstance(state.get(key), torch.Tensor) and state[key].is_set_to(item)
         ]
-        rest[name], found[name] = state | dict.fromkeys(keys), {key: state[key] for key in keys}
+        rest[name] = state | dict.fromkeys(keys)
+        found[name] = {key: state[key] for key in keys}
     return rest, found
 
 

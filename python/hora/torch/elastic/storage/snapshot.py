@@ -18,7 +18,8 @@ from hora.torch.serialization import TensorSpec, decode, encode, fill
 _RECORD = struct.Struct("=QQQQ")  # number, offset, bytes of the structure, total bytes
 _NUMBER = struct.Struct("=Q")  # a record is valid only while its number is not 0
 _SELECTOR = 2 * _RECORD.size
-_NOTE, _NOTE_OFFSET = struct.Struct("=QQ"), 128
+_NOTE = struct.Struct("=QQ")
+_NOTE_OFFSET = 128
 _HEADER = 4096
 _TRUNCATE_MIN_BYTES = 1 << 20
 

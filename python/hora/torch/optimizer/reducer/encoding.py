@@ -117,7 +117,8 @@ class GradientEncoding:
 
     def pack(self, gradient: torch.Tensor) -> tuple[list[torch.Tensor], Restore | None]:
         """Returns the tensors to allreduce in place, and their ``Restore`` if they need one."""
-        payload, context = gradient.to_dense() if gradient.is_sparse else gradient, None
+        payload = gradient.to_dense() if gradient.is_sparse else gradient
+        context = None
         unpruned = self.unpruned()
         if unpruned is not None:
             payload = unpruned.select(payload)

@@ -72,7 +72,8 @@ class ErrorFeedback:
         scaler = callers.calling_scaler()
         if scaler is None:
             return False
-        self.scaler, self._is_scaled = scaler, scales_residuals
+        self.scaler = scaler
+        self._is_scaled = scales_residuals
         self._track_scale()
         return True
 
@@ -158,7 +159,8 @@ class ErrorFeedback:
         self._sent.clear()
         if self.guard is not None:
             self.guard.load_state_dict(state.get("guard", {}))
-        self._loaded, self._scale = state, None
+        self._loaded = state
+        self._scale = None
         self._is_relative = state.get("relative", not state)
         if self._prefix is not None:
             self.set_prefix(self._prefix)
@@ -175,7 +177,8 @@ class ErrorFeedback:
             yield name.removeprefix(self._prefix), index, _as_tensor(values)
 
     def _store(self, name: str, index: int, residual: torch.Tensor) -> None:
-        values, full_name = residual.contiguous().numpy(), f"{self._prefix}{name}"
+        values = residual.contiguous().numpy()
+        full_name = f"{self._prefix}{name}"
         _core.set_compression_errors(id_of(self._process_set), full_name, index, values)
 
 

@@ -20,7 +20,9 @@ class JoinHandler:
     _instances: ClassVar[weakref.WeakSet[JoinHandler]] = weakref.WeakSet()
 
     def __init__(self, process_set: int, voter: Voter, reductions: Reductions) -> None:
-        self._process_set, self._voter, self._reductions = process_set, voter, reductions
+        self._process_set = process_set
+        self._voter = voter
+        self._reductions = reductions
         self._votes: list[_core.Vote] = []
         self._instances.add(self)
 

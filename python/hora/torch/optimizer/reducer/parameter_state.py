@@ -68,7 +68,8 @@ class ParameterState:
 
     def move_into_view(self) -> None:
         """Moves a dense CPU gradient with any strides into ``view``. Ignores other gradients."""
-        gradient, view = self.parameter.grad, self.view
+        gradient = self.parameter.grad
+        view = self.view
         if gradient is None or view is None:
             return
         is_dense_cpu = gradient.layout is torch.strided and gradient.is_cpu
@@ -79,7 +80,8 @@ class ParameterState:
     def new_zeros(self, sparse_dim: int) -> torch.Tensor:
         """Returns a gradient of zeros. A dense one is stored in ``view`` if it fits."""
         view = self.view
-        parameter, dtype = self.parameter.detach(), gradient_dtype(self.parameter)
+        parameter = self.parameter.detach()
+        dtype = gradient_dtype(self.parameter)
         if sparse_dim == 0:
             form = parameter.shape, dtype, parameter.device  # the script may have changed it
             if view is not None and (view.shape, view.dtype, view.device) == form:

@@ -97,7 +97,8 @@ class GradientReducer:
         listener: Listener | None = None,
         custom: CustomReduction | None = None,
     ) -> None:
-        self._next_prefix, self._encoding = next_prefix, encoding
+        self._next_prefix = next_prefix
+        self._encoding = encoding
         self._listener = None if listener is None else weak_callback(listener)
         self._custom = None if custom is None else weak_callback(custom)
         self._step = StepPhase()
@@ -304,7 +305,8 @@ class GradientReducer:
 
         The method may move the gradient to other memory, but must not change its values.
         """
-        callback, states = weak_callback(method), self._tracked.states
+        callback = weak_callback(method)
+        states = self._tracked.states
         self._tracked.settings.on_gradient = lambda index: callback(states[index].parameter)
         self._tracked.configure()
 
@@ -349,7 +351,8 @@ class GradientReducer:
         """
         if self.pending or not self._encoding.is_average:
             return self.pending
-        phase, states = self._step.phase, self._tracked.states
+        phase = self._step.phase
+        states = self._tracked.states
         return phase is Phase.ACCUMULATING or any(
             (is_replaced or phase is Phase.ZEROED) and states[index].parameter.grad is not None
             for index, is_replaced in self._tracked.records.changes()
@@ -435,7 +438,8 @@ class GradientReducer:
 
     def step_state(self) -> dict[str, Any]:
         """Returns the progress within a step that has no pending gradients, as plain data."""
-        states, passes_left = self._tracked.states, self._tracked.collector.passes_left
+        states = self._tracked.states
+        passes_left = self._tracked.collector.passes_left
         done = {s.name: self._tracked.settings.passes - passes_left(s.index) for s in states}
         return {
             "passes": {name: passes for name, passes in done.items() if passes},
@@ -517,7 +521,8 @@ class GradientReducer:
 
         Sets missing gradients to zeros.
         """
-        vote, states = self._vote, self._tracked.states
+        vote = self._vote
+        states = self._tracked.states
         if vote.is_irregular or not self._tracked.are_direct:
             return False
         if self._reductions.is_any_sent(states):
@@ -546,7 +551,8 @@ class GradientReducer:
 
         Also returns the reduced gradients that some ranks have kept and others have discarded.
         """
-        is_due, is_average = self._step.is_due(is_synchronized), self._encoding.is_average
+        is_due = self._step.is_due(is_synchronized)
+        is_average = self._encoding.is_average
         if is_due:
             self._vote_on_local_gradients(place, may_submit)
         else:
@@ -572,7 +578,8 @@ class GradientReducer:
         return decision, disputed
 
     def _vote_on_local_gradients(self, place: Place, may_submit: bool) -> None:
-        tracked, sender = self._tracked, self._tracked.sender
+        tracked = self._tracked
+        sender = self._tracked.sender
         sender.flush()
         own = self._voter.on_local_gradients(place)
         if not own.is_invalid:

@@ -65,8 +65,10 @@ class Reductions:
         keeps_layouts: bool,
     ) -> None:
         """With ``keeps_layouts``, GPU gradients are sent in memory order, if the ranks agree."""
-        self._parameters, self._sender = parameters, parameters.sender
-        self._encoding, self._feedback = encoding, feedback
+        self._parameters = parameters
+        self._sender = parameters.sender
+        self._encoding = encoding
+        self._feedback = feedback
         self._keeps_layouts = keeps_layouts
         self.weight: float | None = None
         self._factor = WeightFactor(parameters.states, encoding.op_options, feedback)

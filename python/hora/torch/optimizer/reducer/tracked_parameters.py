@@ -58,7 +58,9 @@ class TrackedParameters:
         overlap: OverlapPolicy,
         settings: HookSettings,
     ) -> None:
-        self._encoding, self._step, self._overlap = encoding, step, overlap
+        self._encoding = encoding
+        self._step = step
+        self._overlap = overlap
         self.settings = settings
         self.prefix = ""
         self.states: list[ParameterState] = []
@@ -115,7 +117,8 @@ class TrackedParameters:
             self.hooks.pop(state.index).remove()
             self._without_hook.append(state)
         state.encoding = self._encoding.for_parameter(state.name, parameter)
-        state.parameter, state.view = parameter, None
+        state.parameter = parameter
+        state.view = None
         self.collector.set_parameter(state.index, parameter)
         self.update_routes([state])
         if self.settings.has_views and state not in self.without_view:
@@ -161,7 +164,8 @@ class TrackedParameters:
         """
         for other in self._rivals():
             _remove_hooks(other.hooks)
-            other._without_hook, other.is_suspended = list(other.states), True
+            other._without_hook = list(other.states)
+            other.is_suspended = True
             other.settings.on_suspend()
         self.is_suspended = False
         self.register_hooks()

@@ -27,7 +27,8 @@ class UsageWarnings:
     """
 
     def __init__(self, parameters: TrackedParameters, is_average: bool) -> None:
-        self._parameters, self._is_average = parameters, is_average
+        self._parameters = parameters
+        self._is_average = is_average
         self._messages: list[str] = []
         self._has_reported_change = False
         self._summed: weakref.ref[torch.Tensor] | None = None  # a result that must not grow

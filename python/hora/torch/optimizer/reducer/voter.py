@@ -38,7 +38,9 @@ class Voter:
         op_options: Options,
     ) -> None:
         self._results = results
-        self._parameters, self._reductions, self._overlap = parameters, reductions, overlap
+        self._parameters = parameters
+        self._reductions = reductions
+        self._overlap = overlap
         self._options = Options(
             ALLREDUCE, process_set=op_options.process_set, priority=op_options.priority
         )
@@ -61,10 +63,12 @@ class Voter:
 
     def on_reduced_gradients(self, place: Place, *, reads_all: bool) -> Vote:
         """Returns the vote of a rank whose reduced gradients the script may have changed."""
-        self._stale, self.invalid = self._reductions.find_stale(), []
+        self._stale = self._reductions.find_stale()
+        self.invalid = []
         states = self._parameters.states
         is_replaced = dict(self._parameters.records.changes())  # has each changed gradient
-        checksum, is_unread = 0, False
+        checksum = 0
+        is_unread = False
         for state in states:
             if (gradient := state.parameter.grad) is None:
                 continue

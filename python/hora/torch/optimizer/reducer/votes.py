@@ -52,7 +52,8 @@ class Vote(NamedTuple):
 
     def with_checksum(self, checksum: int) -> Vote:
         """Returns this vote with the low 32 bits of ``checksum``."""
-        ones, zeros = checksum & _CHECKSUM_MASK, ~checksum & _CHECKSUM_MASK
+        ones = checksum & _CHECKSUM_MASK
+        zeros = ~checksum & _CHECKSUM_MASK
         return self._replace(checksum_ones=ones, checksum_zeros=zeros)
 
     @property

@@ -48,7 +48,8 @@ def start_group(
     packed = [each.pack(tensor) for each, tensor in zip(encodings, tensors, strict=True)]
     payloads = [payload for parts, _ in packed for payload in parts]
     restores = [restore for _, restore in packed]
-    op_options, plain = encodings[0].options_for(name, payloads), encodings[0].op_options
+    op_options = encodings[0].options_for(name, payloads)
+    plain = encodings[0].op_options
     if weight is None:
         return start_group_in_place(name, payloads, op_options), restores
     weights = _Weights(weight, plain)
@@ -136,7 +137,8 @@ class WeightFactor:
         self, states: Sequence[ParameterState], op_options: Options, feedback: ErrorFeedback
     ) -> None:
         self._states = states  # shared with the reducer, which may append
-        self._op_options, self._feedback = op_options, feedback
+        self._op_options = op_options
+        self._feedback = feedback
         self._step_factor: list[float | None] = []
         self._mean: MeanWeight | None = None  # started by a hook of this step
 
@@ -183,7 +185,9 @@ class WeightFactor:
 
     def end_step(self) -> None:
         """Drops the factor: the next step may have another weight or loss scale."""
-        mean, self._mean, self._step_factor = self._mean, None, []
+        mean = self._mean
+        self._mean = None
+        self._step_factor = []
         if mean is not None:
             with suppress(HoraError):
                 mean.wait()
