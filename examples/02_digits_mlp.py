@@ -304,9 +304,12 @@ class ProgressReporter:
             console = Console(force_terminal="HORA_TERMINAL" in os.environ or None)
             if console.is_terminal:
                 self._bar = Progress(
-                    "{task.description}", BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(),
+                    "{task.description}",
+                    BarColumn(),
+                    MofNCompleteColumn(),
+                    TimeRemainingColumn(),
                     console=console,
-                )  # fmt: skip
+                )
                 self._task = self._bar.add_task("training", total=epochs * batches)
 
     def __enter__(self) -> "ProgressReporter":

@@ -54,10 +54,15 @@ class Classifier(nn.Module):
     def __init__(self, packages: int) -> None:
         super().__init__()
         config = BertConfig(
-            vocab_size=VOCAB_SIZE + 2, max_position_embeddings=MAX_LENGTH,
-            hidden_size=64, num_attention_heads=4, intermediate_size=128, num_hidden_layers=1,
-            hidden_dropout_prob=0, attention_probs_dropout_prob=0,
-        )  # fmt: skip
+            vocab_size=VOCAB_SIZE + 2,
+            max_position_embeddings=MAX_LENGTH,
+            hidden_size=64,
+            num_attention_heads=4,
+            intermediate_size=128,
+            num_hidden_layers=1,
+            hidden_dropout_prob=0,
+            attention_probs_dropout_prob=0,
+        )
         self.bert = BertModel(config, add_pooling_layer=False)
         self.head = nn.Linear(config.hidden_size, packages)
 
@@ -85,8 +90,11 @@ class PretrainedClassifier(nn.Module):
     def encode(self, texts: Texts) -> TensorDataset:
         tokens = self.tokenizer(
             [text for text, _ in texts],
-            padding=True, truncation=True, max_length=PRETRAINED_MAX_LENGTH, return_tensors="pt",
-        )  # fmt: skip
+            padding=True,
+            truncation=True,
+            max_length=PRETRAINED_MAX_LENGTH,
+            return_tensors="pt",
+        )
         return TensorDataset(tokens.input_ids, torch.tensor([package for _, package in texts]))
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:

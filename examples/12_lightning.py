@@ -42,9 +42,13 @@ def main() -> None:
     images = TensorDataset(torch.tensor(digits.data / 16).float(), torch.tensor(digits.target))
     train_set, test_set = random_split(images, [0.8, 0.2], torch.Generator().manual_seed(0))
     trainer = Trainer(
-        accelerator="cpu", strategy="hora", max_epochs=EPOCHS,
-        logger=False, enable_checkpointing=False, enable_progress_bar=False,
-    )  # fmt: skip
+        accelerator="cpu",
+        strategy="hora",
+        max_epochs=EPOCHS,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+    )
     model = Digits()
     trainer.fit(model, DataLoader(train_set, BATCH_SIZE, shuffle=True))
     (metrics,) = trainer.test(model, DataLoader(test_set, BATCH_SIZE), verbose=False)

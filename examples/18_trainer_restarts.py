@@ -52,19 +52,33 @@ def main() -> None:
     images = StackDataset(pixel_values=pixels, labels=digits.target.tolist())
     train_set, test_set = random_split(images, [0.8, 0.2])
     config = transformers.ViTConfig(
-        image_size=8, patch_size=4, num_channels=1, num_labels=10, initializer_range=0.2,
-        hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=2,
-    )  # fmt: skip
+        image_size=8,
+        patch_size=4,
+        num_channels=1,
+        num_labels=10,
+        initializer_range=0.2,
+        hidden_size=32,
+        intermediate_size=64,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+    )
     arguments = transformers.TrainingArguments(
         options.output,
         use_cpu=True,  # without it, each rank trains its own model, as under torchrun
-        per_device_train_batch_size=16, num_train_epochs=5, learning_rate=3e-3,
-        save_strategy="no", report_to="none", disable_tqdm=True,
-    )  # fmt: skip
+        per_device_train_batch_size=16,
+        num_train_epochs=5,
+        learning_rate=3e-3,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+    )
     trainer = transformers.Trainer(
-        transformers.ViTForImageClassification(config), arguments,
-        train_dataset=train_set, compute_metrics=accuracy, callbacks=[KillOnce(options.kill_at)],
-    )  # fmt: skip
+        transformers.ViTForImageClassification(config),
+        arguments,
+        train_dataset=train_set,
+        compute_metrics=accuracy,
+        callbacks=[KillOnce(options.kill_at)],
+    )
     trainer.train()
     correct = trainer.evaluate(test_set)["eval_accuracy"]
     if trainer.is_world_process_zero():

@@ -158,9 +158,13 @@ def check_imports(root: Path) -> Iterator[Problem]:
         program = "from importlinter.cli import lint_imports_command as main; main()"
         result = subprocess.run(
             [sys.executable, "-c", program, "--no-cache"],
-            cwd=root, env=os.environ | {"PYTHONPATH": "python"}, text=True, check=False,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        )  # fmt: skip
+            cwd=root,
+            env=os.environ | {"PYTHONPATH": "python"},
+            text=True,
+            check=False,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
         if result.returncode:
             yield Problem(CONTRACTS, 1, f"import-linter failed:\n{result.stdout}")
 

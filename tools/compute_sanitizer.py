@@ -66,9 +66,13 @@ def main(arguments: list[str]) -> int:
         print("compute_sanitizer: skipped: not found (it is part of the CUDA Toolkit)")
         return 0
     result = subprocess.run(
-        [program, *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        errors="replace", check=False,
-    )  # fmt: skip
+        [program, *arguments],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+        check=False,
+    )
     print(result.stdout)
     if _UNSUPPORTED.search(result.stdout):
         print("compute_sanitizer: skipped: it does not support this device")

@@ -63,9 +63,11 @@ def main() -> int:
         own = [str(Path(__file__).parent), str(tests / "utils")]
         path = os.pathsep.join([*own, *filter(None, [os.environ.get("PYTHONPATH")])])
         environment = {
-            **os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": path,
+            **os.environ,
+            "OMP_NUM_THREADS": "1",
+            "PYTHONPATH": path,
             "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}",
-        }  # fmt: skip
+        }
         command = [
             *(sys.executable, "-m", "hora.horovod", "-m", "pytest", "-q", "-rA"),
             *("-p", "no:cacheprovider", "-p", Path(__file__).stem, "-k", arguments.k),
@@ -126,8 +128,11 @@ def _run_elastic(argv: list[str]) -> None:
             *("--elastic-timeout", str(driver.ELASTIC_TIMEOUT_SECS), "--host-failures", "1"),
             *(*options, sys.executable, "-c", _RANK, *argv[at + 1 :]),
         ],
-        stderr=subprocess.PIPE, text=True, timeout=_LIMIT_S, check=False,
-    )  # fmt: skip
+        stderr=subprocess.PIPE,
+        text=True,
+        timeout=_LIMIT_S,
+        check=False,
+    )
     print(done.stderr)
     if "--reset-limit" in done.stderr:
         raise RuntimeError(_TOO_MANY.format(options[options.index("--reset-limit") + 1]))

@@ -158,8 +158,10 @@ def time_libraries(
         timing.seconds[name] = min(time_once(job, pause_s) for _ in range(repetitions))
         if name == "hora":
             idle, stolen, total = (b - a for a, b in zip(before, processor_ticks(), strict=True))
-            print(f"{'':14}with hora, {idle / max(1, total):.0%} of the processor's time was idle "
-                  f"and {stolen / max(1, total):.0%} stolen")  # fmt: skip
+            print(
+                f"{'':14}with hora, {idle / max(1, total):.0%} of the processor's time was idle "
+                f"and {stolen / max(1, total):.0%} stolen"
+            )
             sent = (b - a for a, b in zip(carried, network.uplink_bytes(), strict=True))
             timing.uplink_bytes = max(sent, default=0) / repetitions
         job.call(network_calls.check)

@@ -109,9 +109,13 @@ def train_with_transformers(killer: Killer, folder: Path) -> None:
 
     model, data = make_model_and_data()
     arguments = transformers.TrainingArguments(
-        folder / "checkpoints", use_cpu=True, per_device_train_batch_size=_BATCH, report_to="none",
-        save_strategy="no" if killer.uses_hora else "steps", save_steps=_SAVE_STEPS,
-    )  # fmt: skip
+        folder / "checkpoints",
+        use_cpu=True,
+        per_device_train_batch_size=_BATCH,
+        report_to="none",
+        save_strategy="no" if killer.uses_hora else "steps",
+        save_steps=_SAVE_STEPS,
+    )
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Callback()])
     trainer.train(resume_from_checkpoint=killer.attempt > 0 and not killer.uses_hora)
 
@@ -140,11 +144,16 @@ def train_with_lightning(killer: Killer, folder: Path) -> None:
         folder, "newest", every_n_train_steps=_SAVE_STEPS, enable_version_counter=False
     )
     trainer = lightning.Trainer(
-        accelerator="cpu", strategy="ddp", devices=int(os.environ["LOCAL_WORLD_SIZE"]),
-        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]), max_epochs=1, logger=False,
-        enable_checkpointing=not killer.uses_hora, callbacks=[] if killer.uses_hora else [saver],
+        accelerator="cpu",
+        strategy="ddp",
+        devices=int(os.environ["LOCAL_WORLD_SIZE"]),
+        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
+        max_epochs=1,
+        logger=False,
+        enable_checkpointing=not killer.uses_hora,
+        callbacks=[] if killer.uses_hora else [saver],
         enable_progress_bar=False,
-    )  # fmt: skip
+    )
     path = folder / "newest.ckpt" if killer.attempt and not killer.uses_hora else None
     trainer.fit(Classifier(), torch.utils.data.DataLoader(data, _BATCH), ckpt_path=path)
 

@@ -154,9 +154,14 @@ class Topology:
     cross_rank: int
     cross_size: int
     def __init__(
-        self, rank: int, size: int, local_rank: int, local_size: int, cross_rank: int,
+        self,
+        rank: int,
+        size: int,
+        local_rank: int,
+        local_size: int,
+        cross_rank: int,
         cross_size: int,
-    ) -> None: ...  # fmt: skip
+    ) -> None: ...
 
 def init(
     topology: Topology,
@@ -380,9 +385,13 @@ class ParameterClient:
         timeout: float,
     ) -> None: ...
     def exchange(
-        self, step: int, weight: float, tensors: Tensors, codecs: Codecs = (),
+        self,
+        step: int,
+        weight: float,
+        tensors: Tensors,
+        codecs: Codecs = (),
         residuals: Sequence[Any | None] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Pushes the tensors, compressed by ``codecs``, and overwrites values with the reply.
 
         ``residuals`` are the float32 tensors for error feedback, which the call updates.

@@ -110,9 +110,12 @@ def allreduce(
     import numpy
 
     options = _core.Options(
-        _core.ALLREDUCE, reduce_op=op, prescale=prescale_factor, postscale=postscale_factor,
+        _core.ALLREDUCE,
+        reduce_op=op,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
         process_set=process_set,
-    )  # fmt: skip
+    )
     result = numpy.empty_like(array)
     numpy_ops.run("allreduce", name, array, result, options)
     return result
@@ -198,9 +201,12 @@ def grouped_allreduce(
     if not arrays:
         raise UsageError("grouped_allreduce: the list of arrays is empty")
     arguments: dict[str, Any] = {
-        "name": name, "op": op, "prescale_factor": prescale_factor,
-        "postscale_factor": postscale_factor, "process_set": process_set,
-    }  # fmt: skip
+        "name": name,
+        "op": op,
+        "prescale_factor": prescale_factor,
+        "postscale_factor": postscale_factor,
+        "process_set": process_set,
+    }
     if traced := _traced_collectives(*arrays):
         return traced.grouped_allreduce(arrays, **arguments)
     tensors = [_as_tensor(array) for array in arrays]
@@ -210,9 +216,12 @@ def grouped_allreduce(
     sources = [_as_numpy(array, "grouped_allreduce") for array in arrays]
     results = [numpy.empty_like(source) for source in sources]
     options = _core.Options(
-        _core.ALLREDUCE, reduce_op=op, prescale=prescale_factor, postscale=postscale_factor,
+        _core.ALLREDUCE,
+        reduce_op=op,
+        prescale=prescale_factor,
+        postscale=postscale_factor,
         process_set=process_set,
-    )  # fmt: skip
+    )
     numpy_ops.submit("grouped_allreduce", name, options, sources, results).wait()
     return [_to_library_of(*pair) for pair in zip(results, arrays, strict=True)]
 

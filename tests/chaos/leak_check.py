@@ -29,8 +29,10 @@ def skip_reason() -> str:
     try:
         result = subprocess.run(
             [*_NAMESPACES, "sh", "-c", _ENTER, "sh", "true"],
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     except OSError as error:
         return str(error)
     return result.stderr.strip() if result.returncode else ""

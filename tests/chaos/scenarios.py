@@ -58,9 +58,13 @@ def run_job(
     ``allow_late_fault`` means that a fault may occur after the last step.
     """
     result = subprocess.run(
-        command, env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
-        timeout=timeout_s, check=False,
-    )  # fmt: skip
+        command,
+        env={**os.environ, "OMP_NUM_THREADS": "1"},
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+    )
     (folder / "output").write_text(f"{result.stdout}\n{result.stderr}")
     if allow_late_fault and result.returncode and ": exit 0" in result.stderr:
         raise FaultAfterLastStepError(result.stdout)
@@ -95,8 +99,11 @@ def random_faults(seed: int, size: int) -> dict[str, str]:
             faults[f"{slot} {point}"] = rng.choice(_KINDS)
     # The job runs until all faults have fired, and only a survivor reaches the recovery points.
     killed = {key.split()[0] for key in faults if key.split()[1].isdigit()}
-    return {key: action for key, action in faults.items() if key.split()[1].isdigit() or
-            key.split()[0] not in killed}  # fmt: skip
+    return {
+        key: action
+        for key, action in faults.items()
+        if key.split()[1].isdigit() or key.split()[0] not in killed
+    }
 
 
 def label(faults: Mapping[str, str]) -> str:

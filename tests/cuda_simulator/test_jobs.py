@@ -82,8 +82,11 @@ def test_horovod_example_learns(tmp_path):
     arguments = ("--epochs", "2", "--fp16-allreduce", "--checkpoint", tmp_path / "model")
     result = subprocess.run(
         ["horarun", "--horovod", "-np", "2", sys.executable, example, *arguments],
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert result.returncode == 0 and "warning" not in result.stderr, result.stderr
     assert float(result.stdout.split()[-1]) > 0.8
     assert len(torch.load(tmp_path / "model", map_location="cpu")) == 4
@@ -114,8 +117,11 @@ def test_self_test_passes_although_nccl_starts_slowly():
     cuda_simulator.delay_nccl_start(12)
     result = subprocess.run(
         ["hora", "test", "--gpu", "-np", "2", "--seconds", "1", "--json"],
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert result.returncode == 0, result.stdout + result.stderr
     parts = json.loads(result.stdout)["parts"]
     assert {part["state"] for part in parts.values()} == {"passed"}

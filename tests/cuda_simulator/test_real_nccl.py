@@ -58,8 +58,11 @@ def output(tmp_path_factory) -> str:
     result = subprocess.run(
         [*unshare, "sh", "-ec", NETWORK, "sh", *horarun, sys.executable, "-c", SCRIPT],
         env={k: v for k, v in os.environ.items() if k != "NCCL_SOCKET_IFNAME"} | variables,
-        capture_output=True, text=True, timeout=100, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
     assert result.returncode == 0, result.stdout + result.stderr
     assert "NCCL INFO" not in result.stdout
     return result.stdout + result.stderr + "".join(log.read_text() for log in logs.iterdir())

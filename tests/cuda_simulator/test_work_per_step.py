@@ -25,8 +25,11 @@ def job_of(api: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [*horarun, sys.executable, "-m", "cuda_simulator.work_per_step", api],
         env=os.environ | {"CUDA_SIMULATOR_SKIP_LARGE": "1"},
-        capture_output=True, text=True, timeout=300, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
 
 
 def report_of(api: str, model: str) -> dict:

@@ -84,9 +84,19 @@ class Operator:
             self.values.data_ptr(), FLOAT32, self.values.device.index, 1, self.dims
         )
         self.call = Call(
-            name.encode(), int(_core.ALLREDUCE), int(_core.SUM), -1, 0, 1.0, 1.0,
-            ctypes.pointer(self.tensor), ctypes.pointer(self.tensor), 1, None, 0,
-        )  # fmt: skip
+            name.encode(),
+            int(_core.ALLREDUCE),
+            int(_core.SUM),
+            -1,
+            0,
+            1.0,
+            1.0,
+            ctypes.pointer(self.tensor),
+            ctypes.pointer(self.tensor),
+            1,
+            None,
+            0,
+        )
         self.result = Result()
         self.dropped: list[int] = []
         self.drop = Drop(self.dropped.append)

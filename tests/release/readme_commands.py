@@ -55,10 +55,16 @@ def run(command, folder):
     (folder / "train.py").write_text(HOROVOD if "horovod" in command else GLOO)
     path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
     done = subprocess.run(
-        ["bash", "-ec", command], cwd=folder, env={"PATH": path, "HOME": str(folder)}, text=True,
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=300,
+        ["bash", "-ec", command],
+        cwd=folder,
+        env={"PATH": path, "HOME": str(folder)},
+        text=True,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        timeout=300,
         check=False,
-    )  # fmt: skip
+    )
     has_trained = "trained on" in done.stdout and "trained on 1 " not in done.stdout
     if done.returncode or ("train.py" in command and not has_trained):
         sys.exit(f"The README's command failed: {command}\n{done.stdout}")

@@ -29,10 +29,14 @@ _START_TIMEOUT_S = "600"
 _HEARTBEAT_S = "15"  # as in an elastic job of horarun
 # Kubernetes taints a node after 40 to 50 s of silence, and by default evicts its pods 300 s later.
 _TOLERATIONS = [
-    {"key": f"node.kubernetes.io/{taint}", "operator": "Exists", "effect": "NoExecute",
-     "tolerationSeconds": 5}
+    {
+        "key": f"node.kubernetes.io/{taint}",
+        "operator": "Exists",
+        "effect": "NoExecute",
+        "tolerationSeconds": 5,
+    }
     for taint in ("unreachable", "not-ready")
-]  # fmt: skip
+]
 _USER = 1000
 _SSH_KEYS = "/etc/mpi-ssh"  # of an mpijob that does not run as root
 _SSH_PORT = "2222"  # of an mpijob that does not run as root
@@ -145,9 +149,10 @@ def _escape(text: str) -> str:
 
 def _parser() -> ArgumentParser:
     parser = ArgumentParser(
-        prog="hora kubernetes", description=_DESCRIPTION,
+        prog="hora kubernetes",
+        description=_DESCRIPTION,
         formatter_class=argparse.RawTextHelpFormatter,
-    )  # fmt: skip
+    )
     add = parser.add_argument
     default = " (default: %(default)s)"
     add("-np", "--num-proc", type=int, required=True, metavar="N", help="number of ranks")
@@ -165,14 +170,33 @@ def _parser() -> ArgumentParser:
     add("--gpus", type=int, default=0, help="GPUs per rank" + default)
     add("--shm", type=_parse_memory, default=_SHM, help="size of /dev/shm per pod" + default)
     add("--restarts", type=int, default=0, metavar="R", help="restarts of a failed job" + default)
-    add("--user", type=int, default=_USER, metavar="UID",
-        help="user ID; 0 is root, which restricted namespaces reject" + default)  # fmt: skip
-    add("--min-np", type=int, metavar="N",
-        help="mpijob only: continue after losing pods while N ranks remain")  # fmt: skip
-    add("--volume", action="append", default=[], metavar="CLAIM=/PATH",
-        help="mount a PersistentVolumeClaim in every pod; repeatable")  # fmt: skip
-    add("--env", action="append", default=[], metavar="NAME=VALUE",
-        help="set an environment variable; repeatable")  # fmt: skip
+    add(
+        "--user",
+        type=int,
+        default=_USER,
+        metavar="UID",
+        help="user ID; 0 is root, which restricted namespaces reject" + default,
+    )
+    add(
+        "--min-np",
+        type=int,
+        metavar="N",
+        help="mpijob only: continue after losing pods while N ranks remain",
+    )
+    add(
+        "--volume",
+        action="append",
+        default=[],
+        metavar="CLAIM=/PATH",
+        help="mount a PersistentVolumeClaim in every pod; repeatable",
+    )
+    add(
+        "--env",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="set an environment variable; repeatable",
+    )
     add("--horovod", action="store_true", help="as horarun --horovod")
     add("--replace-gloo", action="store_true", help="as horarun --replace-gloo")
     add("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
@@ -262,8 +286,10 @@ def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     labels = {_JOB_LABEL: args.name}
     # A pod on a lost node stays until the node returns. It must not share its replacement's name.
     service = {
-        "clusterIP": "None", "publishNotReadyAddresses": not args.restarts, "selector": labels,
-    }  # fmt: skip
+        "clusterIP": "None",
+        "publishNotReadyAddresses": not args.restarts,
+        "selector": labels,
+    }
     peers = {"podSelector": {"matchLabels": labels}}
     policy = {**peers, "policyTypes": ["Ingress"], "ingress": [{"from": [peers]}]}
     pod = {"subdomain": args.name, "restartPolicy": "Never", **_pod(args, container)}

@@ -55,9 +55,13 @@ def main(argv: Sequence[str]) -> int:
         host, port = split_endpoint(args.listen)
         address = endpoint(local_address_for(host), port)
         server = _core.ParameterServer(
-            address, secret.job_id, bytes.fromhex(secret.key), args.snapshot, args.save_every,
+            address,
+            secret.job_id,
+            bytes.fromhex(secret.key),
+            args.snapshot,
+            args.save_every,
             other_addresses(address) if args.all_addresses else [],
-        )  # fmt: skip
+        )
         others = other_addresses(server.address) if args.all_addresses else []
         offer = _core.make_offer([server.address, *others])
     except ImportError as error:

@@ -28,9 +28,14 @@ class LearningRateScheduleCallback(callbacks.LearningRateScheduleCallback):
             )
 
         super().__init__(
-            initial_lr, factor, start_epoch, end_epoch, staircase, steps_per_epoch,
+            initial_lr,
+            factor,
+            start_epoch,
+            end_epoch,
+            staircase,
+            steps_per_epoch,
             momentum_correction=momentum_correction,
-        )  # fmt: skip
+        )
 
 
 class LearningRateWarmupCallback(callbacks.LearningRateWarmupCallback):
@@ -45,9 +50,12 @@ class LearningRateWarmupCallback(callbacks.LearningRateWarmupCallback):
         verbose: int = 0,
     ) -> None:
         super().__init__(
-            initial_lr, warmup_epochs, steps_per_epoch, verbose,
+            initial_lr,
+            warmup_epochs,
+            steps_per_epoch,
+            verbose,
             momentum_correction=momentum_correction,
-        )  # fmt: skip
+        )
 
     def _warmup_factor(self, epoch: float) -> float:
         return super()._warmup_factor(epoch + 1 / self._steps_per_epoch())

@@ -239,9 +239,13 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
         momentum_correction: bool = False,
     ) -> None:
         super().__init__(
-            initial_lr, self._warmup_factor, end_epoch=warmup_epochs, staircase=False,
-            steps_per_epoch=steps_per_epoch, momentum_correction=momentum_correction,
-        )  # fmt: skip
+            initial_lr,
+            self._warmup_factor,
+            end_epoch=warmup_epochs,
+            staircase=False,
+            steps_per_epoch=steps_per_epoch,
+            momentum_correction=momentum_correction,
+        )
         self._warmup_epochs = warmup_epochs
         self._verbose = verbose
 
@@ -278,9 +282,14 @@ class SavesBestModel:
             )
         placeholder = "best.weights.h5" if save_weights_only else "best.keras"  # Keras checks it.
         super().__init__(  # type: ignore[call-arg]
-            filepath or placeholder, monitor=monitor, verbose=verbose, save_best_only=True,
-            save_weights_only=save_weights_only, mode=mode, save_freq=save_freq,
-        )  # fmt: skip
+            filepath or placeholder,
+            monitor=monitor,
+            verbose=verbose,
+            save_best_only=True,
+            save_weights_only=save_weights_only,
+            mode=mode,
+            save_freq=save_freq,
+        )
         if filepath is None:
             self.filepath = None
 

@@ -171,9 +171,13 @@ def _reduce(optimizer: Any, pairs: list[Any], share_overflow: bool = False) -> l
 
     def reduce(gradients: list[Any]) -> list[Any]:
         reduced = reducer.reduce(
-            gradients, variables, is_local, share_overflow=share_overflow,
-            check=distribution.replica_check, learning_rate=learning_rate_variable(optimizer),
-        )  # fmt: skip
+            gradients,
+            variables,
+            is_local,
+            share_overflow=share_overflow,
+            check=distribution.replica_check,
+            learning_rate=learning_rate_variable(optimizer),
+        )
         if passes == 1 or not options.average_aggregated_gradients:
             return reduced
         return [None if each is None else reducer.scale(each, 1 / passes) for each in reduced]

@@ -161,6 +161,10 @@ def _reduce(
     is_local = distribution.are_local(variables)
     warn_about_second_reduction(distribution.options, variables, is_local)
     return make_reducer(distribution.options, None if accumulates else distribution).reduce(
-        grads, variables, is_local, share_overflow=share_overflow,
-        check=distribution.replica_check, learning_rate=learning_rate_variable(optimizer),
-    )  # fmt: skip
+        grads,
+        variables,
+        is_local,
+        share_overflow=share_overflow,
+        check=distribution.replica_check,
+        learning_rate=learning_rate_variable(optimizer),
+    )

@@ -57,9 +57,14 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
         value if hasattr(value, "dtype") else numpy.asarray(value)
     )
     result = _call(
-        "allreduce", compressed, name=name, op=op, prescale_factor=prescale_factor,
-        postscale_factor=postscale_factor, process_set=process_set,
-    )  # fmt: skip
+        "allreduce",
+        compressed,
+        name=name,
+        op=op,
+        prescale_factor=prescale_factor,
+        postscale_factor=postscale_factor,
+        process_set=process_set,
+    )
     return compression.decompress(result, context)
 
 

@@ -64,9 +64,17 @@ def DistributedOptimizer(  # noqa: PLR0917 - Horovod's signature
     """
     check_groups(groups, num_groups)
     options = GradientOptions(
-        name, compression, sparse_as_dense, op, gradient_predivide_factor, backward_passes_per_step,
-        average_aggregated_gradients, process_set, scale_local_gradients, check_replicas,
-    )  # fmt: skip
+        name,
+        compression,
+        sparse_as_dense,
+        op,
+        gradient_predivide_factor,
+        backward_passes_per_step,
+        average_aggregated_gradients,
+        process_set,
+        scale_local_gradients,
+        check_replicas,
+    )
     patches.patch_loaded_versions()
     distribution = distribution_of(optimizer) or Distribution(options)
     distribution.update_options(options)

@@ -33,10 +33,12 @@ def run_srun(argv: Sequence[str], environ: Mapping[str, str], grace_s: float) ->
     watched = launcher_signals() - {signal.SIGTSTP, signal.SIGCONT}
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, watched)
     srun = subprocess.Popen(
-        argv, env=environ, close_fds=False,
+        argv,
+        env=environ,
+        close_fds=False,
         start_new_session=True,  # Slurm also signals the process group of the batch script
         preexec_fn=partial(_prepare_child, os.getpid(), mask),  # noqa: PLW1509 - one thread here
-    )  # fmt: skip
+    )
     deadline = None
     while srun.poll() is None:
         if deadline is None:

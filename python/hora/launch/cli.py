@@ -146,11 +146,20 @@ def _job_spec(
             # Without a spare, all ranks would wait while a replacement imports torch
             settings["HORA_SPARES"] = "1"
     return JobSpec(
-        layout, command, settings, style, float(args.grace_period), args.verbose, warnings,
-        horovod=args.horovod, cluster=cluster, elastic=elastic, servers=args.servers,
+        layout,
+        command,
+        settings,
+        style,
+        float(args.grace_period),
+        args.verbose,
+        warnings,
+        horovod=args.horovod,
+        cluster=cluster,
+        elastic=elastic,
+        servers=args.servers,
         master_port=args.master_port or 0,
         adoption_timeout_s=get_seconds(ELASTIC_TIMEOUT, environ) if args.adopt else None,
-    )  # fmt: skip
+    )
 
 
 def _with_restarts(spec: JobSpec, limit: int, environ: Mapping[str, str]) -> JobSpec:

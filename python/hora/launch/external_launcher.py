@@ -71,8 +71,10 @@ class ExecCommand:
 
 def unused_launcher_option_warnings(args: argparse.Namespace) -> list[str]:
     """Returns a warning for each srun or mpirun option that was given without its launcher."""
-    pairs = (("--mpi", "--mpi-args", args.mpi_args),
-             ("--slurm", "--slurm-options", args.slurm_options))  # fmt: skip
+    pairs = (
+        ("--mpi", "--mpi-args", args.mpi_args),
+        ("--slurm", "--slurm-options", args.slurm_options),
+    )
     return [
         f"{option} has no effect: horarun starts the ranks itself without {flag}"
         for flag, option, value in pairs
@@ -117,13 +119,17 @@ def mpirun_command(
         raise UsageError(f"--mpi: there is no mpirun on PATH ({hint})")
     hosts, size = hosts_and_size(args)
     environment = {
-        name: value for name, value in without_outer_launcher(os.environ).items()
+        name: value
+        for name, value in without_outer_launcher(os.environ).items()
         if not name.startswith(_MPI_RANK_PREFIXES)
-    }  # fmt: skip
+    }
     # The job id is not secret; the ranks use it to find each other's rendezvous files.
     environment = {
-        "PYTHONUNBUFFERED": "1", **environment, **settings, "HORA_JOB_ID": secrets.token_hex(16)
-    }  # fmt: skip
+        "PYTHONUNBUFFERED": "1",
+        **environment,
+        **settings,
+        "HORA_JOB_ID": secrets.token_hex(16),
+    }
     argv = [mpirun, "-np", str(size)]
     given = split_option_value("--mpi-args", args.mpi_args)
     defaults: dict[str, str] = {}
@@ -169,9 +175,12 @@ def _with_hora_exec(
     if not obstacle and python != command[0] and not args.dry_run:
         # No timeout: srun waits for resources, as it does for the job itself.
         check = subprocess.run(
-            [*launcher, python, "-c", "import hora.cli.exec_task"], env=environment,
-            stdin=subprocess.DEVNULL, capture_output=True, check=False,
-        )  # fmt: skip
+            [*launcher, python, "-c", "import hora.cli.exec_task"],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+        )
         obstacle = f"{python} could not import hora on all hosts" if check.returncode else ""
     if obstacle:
         warning = (
@@ -230,9 +239,13 @@ def _is_open_mpi(mpirun: str) -> bool:
     prefix = f"--mpi: {mpirun} --version failed: "
     with reraising((OSError, subprocess.TimeoutExpired), UsageError, prefix):
         result = subprocess.run(
-            [mpirun, "--version"], capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S,
-            stdin=subprocess.DEVNULL, check=False,
-        )  # fmt: skip
+            [mpirun, "--version"],
+            capture_output=True,
+            text=True,
+            timeout=_VERSION_TIMEOUT_S,
+            stdin=subprocess.DEVNULL,
+            check=False,
+        )
     output = result.stdout + result.stderr
     if "Open MPI" in output or "OpenRTE" in output or "PRTE" in output.upper():
         return True

@@ -229,9 +229,13 @@ def _results(folder: Path, size: int, code: int) -> list[Any]:
         outcome = outcomes[rank]
         failure = outcomes[rank]["failure"]
         error = RankError(
-            rank, outcome["kind"], outcome["message"], outcome["traceback"],
-            reason=failure.reason, ranks=failure.ranks,
-        )  # fmt: skip
+            rank,
+            outcome["kind"],
+            outcome["message"],
+            outcome["traceback"],
+            reason=failure.reason,
+            ranks=failure.ranks,
+        )
         if not (failure.is_secondary and missing):
             raise error
     if missing:

@@ -70,9 +70,14 @@ class SingleHostGroup(LocalRanks):
         inherited = {**terminal_variables(spec.size), **os.environ}
         env = job_environment(inherited, spec.settings, host)
         if failure := self.start_ranks(
-            HostSlots(spec.layout, host.index, spec.own_slots), spec.command, env, rendezvous,
-            stdin_slot=0, on_started=self._on_rank_started, attempt=attempt,
-        ):  # fmt: skip
+            HostSlots(spec.layout, host.index, spec.own_slots),
+            spec.command,
+            env,
+            rendezvous,
+            stdin_slot=0,
+            on_started=self._on_rank_started,
+            attempt=attempt,
+        ):
             self._listener.on_start_failed([failure])
 
     def begin_restart(self) -> None:
@@ -126,9 +131,13 @@ class SingleHostGroup(LocalRanks):
         else:
             store = offer_of_name(node.master_address, node.master_port)
         host = HostEnvironment(
-            spec.layout, node.node, os.uname().nodename, node.master_address,
-            node.master_port + 1, horovod=spec.horovod,
-        )  # fmt: skip
+            spec.layout,
+            node.node,
+            os.uname().nodename,
+            node.master_address,
+            node.master_port + 1,
+            horovod=spec.horovod,
+        )
         allowed = configured_interfaces({**os.environ, **spec.settings})
         return host, RendezvousEndpoint(secret.job_id, secret.key, store=store, interfaces=allowed)
 

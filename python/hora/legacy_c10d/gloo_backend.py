@@ -37,9 +37,14 @@ _ONLY_BACKEND = ("split_group", "merge_remote_group", "_backend_id", "group_name
 _BY_DEVICE = ("_get_backend", "get_backend", "_start_coalescing", "_end_coalescing")
 _OPERATIONS = frozenset((*METHODS, *TENSOR_METHODS))
 _ROUTED = (
-    *_OPERATIONS, *_ALL_BACKENDS, *_DEFAULT_BACKEND, *_ONLY_BACKEND, *_BY_DEVICE, "_device_types",
+    *_OPERATIONS,
+    *_ALL_BACKENDS,
+    *_DEFAULT_BACKEND,
+    *_ONLY_BACKEND,
+    *_BY_DEVICE,
+    "_device_types",
     "_set_default_backend",
-)  # fmt: skip
+)
 
 
 def _unsupported(*_: Any, **__: Any) -> NoReturn:

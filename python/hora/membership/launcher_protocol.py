@@ -63,12 +63,16 @@ class RendezvousEndpoint:
         """Returns the bootstrap information for one rank."""
         listener = self.listener if topology.rank == 0 else None
         return Bootstrap(
-            *topology.as_tuple(), rendezvous=self.rendezvous,
+            *topology.as_tuple(),
+            rendezvous=self.rendezvous,
             key=memoryview(bytes.fromhex(self.key)),
-            listen_fd=listener.fileno() if listener else None, launcher="horarun",
-            job_id=self.job_id, store=self.store, interfaces=self.interfaces,
+            listen_fd=listener.fileno() if listener else None,
+            launcher="horarun",
+            job_id=self.job_id,
+            store=self.store,
+            interfaces=self.interfaces,
             generation=self.generation,
-        )  # fmt: skip
+        )
 
 
 def new_job_id() -> str:
@@ -236,11 +240,29 @@ class PeerExited(_Message):
 
 
 Message = (
-    JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | KeepRanks | PreloadModules
-    | PeerUnreachable | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released
-    | JobFailed | RanksMissing | TooFewRanks | MembershipChanged | PeerExited | Committed
-    | TrainingStarted | TrainingFinished | SigtermReceived | SigtermHandled
-)  # fmt: skip
+    JoinRequest
+    | CancelJoin
+    | RendezvousComplete
+    | MadeProgress
+    | KeepRanks
+    | PreloadModules
+    | PeerUnreachable
+    | Failure
+    | SecondaryFailure
+    | Assignment
+    | RetryRendezvous
+    | Released
+    | JobFailed
+    | RanksMissing
+    | TooFewRanks
+    | MembershipChanged
+    | PeerExited
+    | Committed
+    | TrainingStarted
+    | TrainingFinished
+    | SigtermReceived
+    | SigtermHandled
+)
 
 _CLASSES = {cls.__name__: cls for cls in Message.__args__}
 _VALIDATORS: dict[object, Callable[[Any], bool]] = {  # keyed by field annotation

@@ -61,9 +61,11 @@ class Listeners:
         has_ipv6 = any(each.family == socket.AF_INET6 for each in self.sockets)
         self.stop_listening()
         return socket.create_server(
-            ("", self.port), family=socket.AF_INET6 if has_ipv6 else socket.AF_INET,
-            backlog=_BACKLOG, dualstack_ipv6=has_ipv6,
-        )  # fmt: skip
+            ("", self.port),
+            family=socket.AF_INET6 if has_ipv6 else socket.AF_INET,
+            backlog=_BACKLOG,
+            dualstack_ipv6=has_ipv6,
+        )
 
     def stop_listening(self) -> None:
         """Closes the listeners, so that a server can bind the port."""

@@ -30,9 +30,13 @@ class RankTopology:
     def as_tuple(self) -> tuple[int, int, int, int, int, int]:
         """Returns the arguments of ``_core.Topology``."""
         return (
-            self.rank, self.size, self.local_rank, self.local_size, self.cross_rank,
+            self.rank,
+            self.size,
+            self.local_rank,
+            self.local_size,
+            self.cross_rank,
             self.cross_size,
-        )  # fmt: skip
+        )
 
 
 @dataclass(frozen=True)
@@ -105,18 +109,29 @@ class Bootstrap(RankTopology):
         """Converts a bootstrap that the core has returned."""
         topology, name, key, fd, launcher, job_id, store, interfaces, generation, hosts = values
         return Bootstrap(
-            *RankTopology(*topology).as_tuple(), rendezvous=name, key=protect_key(key),
-            listen_fd=None if fd < 0 else fd, launcher=launcher, job_id=job_id, store=store,
-            interfaces=tuple(interfaces), generation=generation, hosts=tuple(hosts),
-        )  # fmt: skip
+            *RankTopology(*topology).as_tuple(),
+            rendezvous=name,
+            key=protect_key(key),
+            listen_fd=None if fd < 0 else fd,
+            launcher=launcher,
+            job_id=job_id,
+            store=store,
+            interfaces=tuple(interfaces),
+            generation=generation,
+            hosts=tuple(hosts),
+        )
 
     def rendezvous_args(self) -> tuple[str, bytes, int, str, str, list[str]]:
         """Returns the arguments that follow the topology in ``_core.init``."""
         listen_fd = -1 if self.listen_fd is None else self.listen_fd
         return (
-            self.rendezvous, bytes(self.key), listen_fd, self.store, self.job_id,
+            self.rendezvous,
+            bytes(self.key),
+            listen_fd,
+            self.store,
+            self.job_id,
             list(self.interfaces),
-        )  # fmt: skip
+        )
 
     def placement(self) -> tuple[int, ...]:
         """Returns the topology by real hosts, which ``local_rank()`` and the like report."""

@@ -88,12 +88,14 @@ def _query_plugin(plugin: str, runs_kernel: bool, result: dict[str, Any]) -> Non
         properties = _Properties()
         if table.get_properties(device, byref(properties), byref(error)):
             raise RuntimeError(error.text.decode(errors="replace"))
-        result["gpus"].append({
-            "name": properties.name.decode(errors="replace"),
-            "uuid": properties.uuid.decode(errors="replace"),
-            "compute": f"{properties.compute_major}.{properties.compute_minor}",
-            "memory_bytes": properties.memory_bytes,
-        })  # fmt: skip
+        result["gpus"].append(
+            {
+                "name": properties.name.decode(errors="replace"),
+                "uuid": properties.uuid.decode(errors="replace"),
+                "compute": f"{properties.compute_major}.{properties.compute_minor}",
+                "memory_bytes": properties.memory_bytes,
+            }
+        )
 
 
 def _run_kernel(table: _Table) -> None:

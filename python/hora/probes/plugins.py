@@ -89,9 +89,14 @@ def run_probe(argv: Sequence[str], environ: Mapping[str, str] | None = None) -> 
     """Runs a program and returns its exit status and output. The status is 124 on timeout."""
     try:
         done = subprocess.run(
-            argv, env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, timeout=_PROBE_TIMEOUT_S, check=False,
-        )  # fmt: skip
+            argv,
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=_PROBE_TIMEOUT_S,
+            check=False,
+        )
     except subprocess.TimeoutExpired:
         return 124, f"timed out after {_PROBE_TIMEOUT_S:g} s"
     except OSError as error:

@@ -37,10 +37,12 @@ class _ActorHandle:
 
     def __init__(self, spec: ActorSpec, key: str, host: str | None) -> None:
         actor_class = ray.remote(
-            num_cpus=spec.cpus, num_gpus=spec.gpus, concurrency_groups=_CONCURRENCY_GROUPS,
+            num_cpus=spec.cpus,
+            num_gpus=spec.gpus,
+            concurrency_groups=_CONCURRENCY_GROUPS,
             resources={f"node:{host}": _NODE_SHARE} if host else {},
             scheduling_strategy="SPREAD" if spec.strategy == "SPREAD" else "DEFAULT",
-        )(_ElasticActor)  # fmt: skip
+        )(_ElasticActor)
         self._actor = actor_class.remote(key, spec)
 
     def invoke(self, method: str, *args: Any) -> Future[Any]:

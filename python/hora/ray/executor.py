@@ -293,11 +293,16 @@ class ElasticRayExecutor(HorovodRayExecutor):
         override_discovery: bool = True,
     ) -> None:
         super().__init__(
-            settings, cpus_per_worker=cpus_per_slot, use_gpu=use_gpu, gpus_per_worker=gpus_per_slot,
-            min_workers=settings.min_num_proc, max_workers=settings.max_num_proc,
-            reset_limit=settings.reset_limit, elastic_timeout=settings.elastic_timeout,
+            settings,
+            cpus_per_worker=cpus_per_slot,
+            use_gpu=use_gpu,
+            gpus_per_worker=gpus_per_slot,
+            min_workers=settings.min_num_proc,
+            max_workers=settings.max_num_proc,
+            reset_limit=settings.reset_limit,
+            elastic_timeout=settings.elastic_timeout,
             override_discovery=override_discovery,
-        )  # fmt: skip
+        )
         self._spec.env.update(job_variables(env_vars, None, None))
 
     @staticmethod
@@ -320,10 +325,14 @@ class ElasticRayExecutor(HorovodRayExecutor):
         ``verbose=2``, the ranks log at level ``info``.
         """
         return Settings(
-            timeout_s, nics=nics, verbose=verbose, min_num_proc=min_np or min_num_proc,
-            max_num_proc=max_np or max_num_proc, reset_limit=reset_limit,
+            timeout_s,
+            nics=nics,
+            verbose=verbose,
+            min_num_proc=min_np or min_num_proc,
+            max_num_proc=max_np or max_num_proc,
+            reset_limit=reset_limit,
             elastic_timeout=elastic_timeout,
-        )  # fmt: skip
+        )
 
     def run(
         self,

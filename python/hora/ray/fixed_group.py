@@ -96,8 +96,9 @@ class FixedGroup:
         awaited = refs if inherited else [self._own_placement.ready()]
         wait_for_resources(
             lambda timeout: not ray.wait(awaited, num_returns=len(awaited), timeout=timeout)[1],
-            self._size, spec,
-        )  # fmt: skip
+            self._size,
+            spec,
+        )
         descriptions = ray.get(refs)
         ranks = assign_ranks_by_host([host for host, _ in descriptions])
         order = [ranks.index(rank) for rank in range(self._size)]

@@ -27,8 +27,9 @@ def wait_for_resources(wait: Callable[[float | None], bool], ranks: int, spec: A
     needs = ", ".join(
         f"{ranks * amount:g} {name} (the cluster has {total.get(name, 0):g}, "
         f"{free.get(name, 0):g} free)"
-        for name, amount in spec.resources.items() if amount
-    )  # fmt: skip
+        for name, amount in spec.resources.items()
+        if amount
+    )
     shortage = f"{ranks} ranks need {needs}; strategy={spec.strategy!r}"
     logger.warning("waiting for resources: %s", shortage)
     if not wait(spec.timeout_s - delay_s if spec.timeout_s else None):

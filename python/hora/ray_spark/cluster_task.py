@@ -143,9 +143,10 @@ class RendezvousHost:
         self._port = reserve_port("0.0.0.0")
         self._store = start_store(server_address(names[-1]), 0, secret.job_id, key, {})
         self.variables = {
-            "MASTER_ADDR": names[0], "MASTER_PORT": str(self._port.getsockname()[1]),
+            "MASTER_ADDR": names[0],
+            "MASTER_PORT": str(self._port.getsockname()[1]),
             RENDEZVOUS: encode_endpoint(self._store.address, HostLayout(tuple(sizes.values()))),
-        }  # fmt: skip
+        }
 
     def close(self) -> None:
         """Closes the store and releases the port."""

@@ -68,10 +68,12 @@ class ElasticRank:
     def call(self, task: ClusterTask, launcher_variables: Mapping[str, str]) -> Any:
         """Returns the result of the task's function, or an ``Exited``."""
         variables = {
-            **launcher_variables, "HOROVOD_HOSTNAME": os.uname().nodename,
-            CHANNEL: str(self._fd), LAUNCHER: "horarun",
+            **launcher_variables,
+            "HOROVOD_HOSTNAME": os.uname().nodename,
+            CHANNEL: str(self._fd),
+            LAUNCHER: "horarun",
             ELASTIC_TIMEOUT: os.environ.get(ELASTIC_TIMEOUT, _DEFAULT_ELASTIC_TIMEOUT_S),
-        }  # fmt: skip
+        }
         sigterms = count_sigterms()
         try:
             with job_environment(variables):
@@ -103,9 +105,12 @@ class ElasticRank:
     def assign(self, job_id: str, store: str, generation: int, topology: Sequence[int]) -> None:
         """Sends the rank its ``Assignment``. ``topology`` is a ``RankTopology`` as a tuple."""
         rendezvous = RendezvousEndpoint(
-            job_id, generation_key(self._key, job_id), store=store,
-            interfaces=configured_interfaces(os.environ), generation=generation,
-        )  # fmt: skip
+            job_id,
+            generation_key(self._key, job_id),
+            store=store,
+            interfaces=configured_interfaces(os.environ),
+            generation=generation,
+        )
         self._send_assignment(rendezvous, RankTopology(*topology))
 
     def close(self) -> None:

@@ -85,11 +85,14 @@ class AttributeState:
             elif isinstance(item.value, int | float | None):
                 unchanged[path] = item.value
         return {
-            "values": values, "unchanged": unchanged, "states": states, "lost": lost,
+            "values": values,
+            "unchanged": unchanged,
+            "states": states,
+            "lost": lost,
             "trainable": trainable_names(self._model),
             "buffers": _persistent_buffers(self._model),
             "structure": _structure(self._model),
-        }  # fmt: skip
+        }
 
     def load(self, saved: Mapping[str, Any], *, only_missing: bool = False) -> list[str]:
         """Restores a ``dump``, or only adds attributes. Returns what it could not restore."""

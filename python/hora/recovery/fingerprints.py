@@ -85,9 +85,14 @@ def _samples_digest(dataset: Any) -> str | None:
     items: Any = [dataset]  # the worker passes the only item to collate_fn
     try:
         (digest,) = DataLoader(
-            items, batch_size=None, collate_fn=_reproducible_digest, num_workers=1,
-            timeout=_READ_TIMEOUT_S, multiprocessing_context="fork", generator=torch.Generator(),
-        )  # fmt: skip
+            items,
+            batch_size=None,
+            collate_fn=_reproducible_digest,
+            num_workers=1,
+            timeout=_READ_TIMEOUT_S,
+            multiprocessing_context="fork",
+            generator=torch.Generator(),
+        )
     except Exception:  # for example, a forked process cannot read CUDA tensors
         return None
     return str(digest) or None

@@ -55,10 +55,13 @@ class DistributedGradientTape:
         with as_tensorflow_errors():
             check_groups(groups, num_groups)
             options = GradientOptions(
-                compression=compression, sparse_as_dense=sparse_as_dense, op=op,
-                gradient_predivide_factor=gradient_predivide_factor, process_set=process_set,
+                compression=compression,
+                sparse_as_dense=sparse_as_dense,
+                op=op,
+                gradient_predivide_factor=gradient_predivide_factor,
+                process_set=process_set,
                 scale_local_gradients=scale_local_gradients,
-            )  # fmt: skip
+            )
         self._reducer = TensorFlowReducer(options)
 
     def __getattr__(self, name: str) -> Any:

@@ -12,13 +12,19 @@ from loopback_namespace import other_interfaces, run_in_new_namespace
 _QUICK = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"  # speeds up the JVM's startup
 # Each executor is a separate process, as on a cluster.
 _SPARK_OPTIONS = (
-    "--master", "local-cluster[2,1,1024]",
-    "--conf", "spark.driver.host=127.0.0.1",
-    "--conf", "spark.driver.bindAddress=127.0.0.1",
-    "--conf", "spark.ui.enabled=false",
-    "--conf", f"spark.driver.defaultJavaOptions={_QUICK}",
-    "--conf", f"spark.executor.defaultJavaOptions={_QUICK}",
-)  # fmt: skip
+    "--master",
+    "local-cluster[2,1,1024]",
+    "--conf",
+    "spark.driver.host=127.0.0.1",
+    "--conf",
+    "spark.driver.bindAddress=127.0.0.1",
+    "--conf",
+    "spark.ui.enabled=false",
+    "--conf",
+    f"spark.driver.defaultJavaOptions={_QUICK}",
+    "--conf",
+    f"spark.executor.defaultJavaOptions={_QUICK}",
+)
 
 
 @pytest.fixture

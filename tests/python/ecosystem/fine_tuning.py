@@ -23,9 +23,13 @@ _ACCUMULATION = 2
 def make_model(folder):
     """Loads a model from a file with the names of the original BERT, such as LayerNorm.gamma."""
     config = transformers.BertConfig(
-        vocab_size=50, hidden_size=16, num_hidden_layers=1, num_attention_heads=2,
-        intermediate_size=32, max_position_embeddings=8,
-    )  # fmt: skip
+        vocab_size=50,
+        hidden_size=16,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        intermediate_size=32,
+        max_position_embeddings=8,
+    )
     torch.manual_seed(0)
     weights = transformers.BertForSequenceClassification(config).state_dict()
     for new, old in (("Norm.weight", "Norm.gamma"), ("Norm.bias", "Norm.beta")):
@@ -65,15 +69,25 @@ def train_with_transformers(folder):
     model = make_model(folder)
     stopping = transformers.EarlyStoppingCallback(2, 100)  # stops after the third epoch
     arguments = transformers.TrainingArguments(
-        folder / "checkpoints", use_cpu=True, num_train_epochs=EPOCHS, learning_rate=0.01,
-        per_device_train_batch_size=_BATCH, gradient_accumulation_steps=_ACCUMULATION,
-        eval_strategy="epoch", save_strategy="no", report_to="none", disable_tqdm=True,
+        folder / "checkpoints",
+        use_cpu=True,
+        num_train_epochs=EPOCHS,
+        learning_rate=0.01,
+        per_device_train_batch_size=_BATCH,
+        gradient_accumulation_steps=_ACCUMULATION,
+        eval_strategy="epoch",
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
         metric_for_best_model="loss",
-    )  # fmt: skip
+    )
     transformers.Trainer(
-        model, arguments, train_dataset=training_data(), eval_dataset=make_data(8),
+        model,
+        arguments,
+        train_dataset=training_data(),
+        eval_dataset=make_data(8),
         callbacks=[Progress(), stopping],
-    ).train()  # fmt: skip
+    ).train()
     return model
 
 
@@ -105,11 +119,17 @@ def train_with_lightning(folder, package, loader_class):
 
     module = Classifier()
     trainer = lightning.Trainer(
-        accelerator="cpu", strategy="ddp", devices=int(os.environ["LOCAL_WORLD_SIZE"]),
-        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]), max_epochs=EPOCHS, default_root_dir=folder,
-        accumulate_grad_batches=_ACCUMULATION, logger=lightning.loggers.CSVLogger(folder),
-        enable_progress_bar=False, enable_model_summary=False,
-    )  # fmt: skip
+        accelerator="cpu",
+        strategy="ddp",
+        devices=int(os.environ["LOCAL_WORLD_SIZE"]),
+        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
+        max_epochs=EPOCHS,
+        default_root_dir=folder,
+        accumulate_grad_batches=_ACCUMULATION,
+        logger=lightning.loggers.CSVLogger(folder),
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
     loader = loader_class(training_data(), batch_size=_BATCH, shuffle=True)
     trainer.fit(module, loader, torch.utils.data.DataLoader(make_data(8), batch_size=_BATCH))
     return module.model

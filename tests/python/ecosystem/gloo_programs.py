@@ -56,12 +56,20 @@ def trainer(folder: Path, **options) -> None:
     Trainer(
         module,
         TrainingArguments(
-            str(folder), use_cpu=True, max_steps=STEPS, per_device_train_batch_size=SAMPLES // 2,
-            optim="sgd", learning_rate=RATE, lr_scheduler_type="constant", max_grad_norm=0,
-            save_strategy="no", report_to="none", **options,
+            str(folder),
+            use_cpu=True,
+            max_steps=STEPS,
+            per_device_train_batch_size=SAMPLES // 2,
+            optim="sgd",
+            learning_rate=RATE,
+            lr_scheduler_type="constant",
+            max_grad_norm=0,
+            save_strategy="no",
+            report_to="none",
+            **options,
         ),
         train_dataset=[{"inputs": one, "targets": other} for one, other in make_data()],
-    ).train()  # fmt: skip
+    ).train()
     save(folder, module.model.state_dict())
 
 
@@ -105,9 +113,14 @@ def lightning(folder: Path) -> None:
 
     module = Module()
     Trainer(
-        accelerator="cpu", strategy="ddp", devices=2, max_epochs=STEPS, logger=False,
-        enable_checkpointing=False, enable_progress_bar=False,
-    ).fit(module, DataLoader(make_data(), batch_size=SAMPLES // 2))  # fmt: skip
+        accelerator="cpu",
+        strategy="ddp",
+        devices=2,
+        max_epochs=STEPS,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+    ).fit(module, DataLoader(make_data(), batch_size=SAMPLES // 2))
     save(folder, module.model.state_dict())
 
 
@@ -149,8 +162,11 @@ def tensor_parallel(folder: Path) -> None:
     tokenizer = AutoTokenizer.from_pretrained(LANGUAGE_MODEL)
     output = model.generate(
         **tokenizer("The capital of France is", return_tensors="pt"),
-        max_new_tokens=4, do_sample=False, output_logits=True, return_dict_in_generate=True,
-    )  # fmt: skip
+        max_new_tokens=4,
+        do_sample=False,
+        output_logits=True,
+        return_dict_in_generate=True,
+    )
     text = tokenizer.decode(output.sequences[0])
     save(folder, {"text": text, "logits": torch.stack(output.logits)})
 
@@ -183,10 +199,11 @@ def async_save(folder: Path) -> None:
     saves = [
         dcp.async_save(model.state_dict(), checkpoint_id=folder / "thread", process_group=group),
         dcp.async_save(
-            model.state_dict(), storage_writer=ReportingWriter(folder / "process"),
+            model.state_dict(),
+            storage_writer=ReportingWriter(folder / "process"),
             async_checkpointer_type=AsyncCheckpointerType.PROCESS,
         ),
-    ]  # fmt: skip
+    ]
     saves[1].result()  # this one starts by using the default group from another thread
     step()
     saves[0].result()

@@ -123,10 +123,14 @@ else:
 def on_constants(_):
     rows = numpy.full(SIZE, OWN)
     return (
-        hora.allreduce(RANK + 1.0, op=hora.Sum), hora.grouped_allreduce([OWN], op=hora.Sum)[0],
-        hora.broadcast(OWN, 1), hora.allgather([OWN]).sum(), hora.alltoall(rows).sum(),
-        hora.reducescatter(rows, op=hora.Sum)[0], hora.allreduce({"a": OWN}, op=hora.Max)["a"],
-    )  # fmt: skip
+        hora.allreduce(RANK + 1.0, op=hora.Sum),
+        hora.grouped_allreduce([OWN], op=hora.Sum)[0],
+        hora.broadcast(OWN, 1),
+        hora.allgather([OWN]).sum(),
+        hora.alltoall(rows).sum(),
+        hora.reducescatter(rows, op=hora.Sum)[0],
+        hora.allreduce({"a": OWN}, op=hora.Max)["a"],
+    )
 
 
 # Only rank 1 traces again, so a collective that ran during tracing would have no partner.

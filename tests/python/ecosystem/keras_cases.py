@@ -203,10 +203,20 @@ def test_every_kind_of_metric_is_averaged():
         "tensor": keras.layers.Identity()(numpy.full((1, 2), RANK, "float32")), "none": None,
     }  # fmt: skip
     hvd.callbacks.MetricAverageCallback().on_epoch_end(0, logs)
-    numpy.testing.assert_equal(logs, {
-        "loss": 1.5, "count": 0.5, "f1": [0.5, 1], "text": "a", "nested": {"inner": 1.5},
-        "uneven": numpy.ones(1 + RANK), f"only {RANK}": 5, "tensor": [[0.5, 0.5]], "none": None,
-    })  # fmt: skip
+    numpy.testing.assert_equal(
+        logs,
+        {
+            "loss": 1.5,
+            "count": 0.5,
+            "f1": [0.5, 1],
+            "text": "a",
+            "nested": {"inner": 1.5},
+            "uneven": numpy.ones(1 + RANK),
+            f"only {RANK}": 5,
+            "tensor": [[0.5, 0.5]],
+            "none": None,
+        },
+    )
 
 
 @pytest.mark.parametrize(

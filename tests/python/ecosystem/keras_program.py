@@ -20,12 +20,17 @@ def main(folder: str) -> None:
     inputs = numpy.random.default_rng(1).normal(size=(SAMPLES, 4)).astype("float32")
     shard = inputs[hvd.rank() :: hvd.size()]
     history = model.fit(
-        shard, (shard**2).sum(1, keepdims=True), BATCH // hvd.size(), epochs=3, shuffle=False,
-        verbose=0, callbacks=[
+        shard,
+        (shard**2).sum(1, keepdims=True),
+        BATCH // hvd.size(),
+        epochs=3,
+        shuffle=False,
+        verbose=0,
+        callbacks=[
             hvd.callbacks.BroadcastGlobalVariablesCallback(0),
             hvd.callbacks.MetricAverageCallback(),
         ],
-    )  # fmt: skip
+    )
     weights = numpy.concatenate([array.flatten() for array in model.get_weights()])
     model.save(f"{folder}/{hvd.rank()}.{hvd.size()}.keras")
     with open(f"{folder}/{hvd.rank()}.{hvd.size()}.json", "w") as file:

@@ -224,10 +224,14 @@ def train(on_step, module=Network, callbacks=(), logger=None, ckpt_path=None):
     network = module(on_step)
     kinds = lightning.pytorch.callbacks
     trainer = lightning.Trainer(
-        accelerator="cpu", devices=int(os.environ["WORLD_SIZE"]), max_epochs=4,
-        callbacks=[*callbacks, Marker()], logger=logger or loggers.CSVLogger("logs"),
-        log_every_n_steps=1, enable_model_summary=False,
+        accelerator="cpu",
+        devices=int(os.environ["WORLD_SIZE"]),
+        max_epochs=4,
+        callbacks=[*callbacks, Marker()],
+        logger=logger or loggers.CSVLogger("logs"),
+        log_every_n_steps=1,
+        enable_model_summary=False,
         enable_progress_bar=any(isinstance(item, kinds.ProgressBar) for item in callbacks),
-    )  # fmt: skip
+    )
     trainer.fit(network, ckpt_path=ckpt_path)
     return {**network.state_dict(), **trainer.callback_metrics}

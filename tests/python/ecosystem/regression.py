@@ -56,8 +56,11 @@ def run(
         process = subprocess.Popen(
             [*launcher, script, str(folder), *args],
             env=os.environ | {"OMP_NUM_THREADS": "1"},
-            cwd=folder, stdout=file, stderr=subprocess.STDOUT, start_new_session=True,
-        )  # fmt: skip
+            cwd=folder,
+            stdout=file,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
     try:
         process.wait(deadline_s)
     except subprocess.TimeoutExpired:

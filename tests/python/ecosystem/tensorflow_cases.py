@@ -45,8 +45,10 @@ def test_named_collectives_match_in_any_order():
 
     for _ in range(3):
         assert {name: value.numpy().tolist() for name, value in chains().items()} == {
-            "a": [2, 2], "b": [20, 20], "c": [200, 200]
-        }  # fmt: skip
+            "a": [2, 2],
+            "b": [20, 20],
+            "c": [200, 200],
+        }
 
 
 @pytest.mark.parametrize("is_nested", [False, True])

@@ -72,9 +72,13 @@ def gradients():
 mean = (n + 1) / 2
 indices = numpy.arange(2 * n)
 references = (
-    n * mean, mean * (indices <= own_rank), mean * (own_rank == n - 1), 1 + indices // 2,
-    n * (1 + indices // 2), (1 + indices) * (indices < n),
-)  # fmt: skip
+    n * mean,
+    mean * (indices <= own_rank),
+    mean * (own_rank == n - 1),
+    1 + indices // 2,
+    n * (1 + indices // 2),
+    (1 + indices) * (indices < n),
+)
 for results in (gradients(), tf.function(gradients)()):
     for actual, reference in zip(results, references, strict=True):
         numpy.testing.assert_array_equal(actual, reference)

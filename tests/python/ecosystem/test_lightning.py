@@ -48,9 +48,14 @@ def train(folder: str, package: str, strategy: str, **options) -> None:
     else:
         strategy = lightning.strategies.DDPStrategy(process_group_backend="hora")
     trainer = lightning.Trainer(
-        accelerator="cpu", strategy=strategy, max_epochs=STEPS, logger=False,
-        enable_checkpointing=False, enable_progress_bar=False, **options,
-    )  # fmt: skip
+        accelerator="cpu",
+        strategy=strategy,
+        max_epochs=STEPS,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        **options,
+    )
     module = Regression()
     trainer.fit(module, DataLoader(make_data(), batch_size=SAMPLES // 2))
     keep(module.model, folder)

@@ -35,9 +35,13 @@ def start_cluster(**options) -> None:
     paths = [path for path in sys.path if not path.endswith("horovod/path")]
     os.environ["PYTHONPATH"] = ":".join(paths)
     ray.init(
-        num_cpus=2, num_gpus=2, include_dashboard=False, object_store_memory=10**8,
-        _node_ip_address="127.0.0.1", **options,
-    )  # fmt: skip
+        num_cpus=2,
+        num_gpus=2,
+        include_dashboard=False,
+        object_store_memory=10**8,
+        _node_ip_address="127.0.0.1",
+        **options,
+    )
 
 
 def check_resource_warning() -> None:

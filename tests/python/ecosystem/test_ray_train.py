@@ -45,9 +45,11 @@ def start(folder: str) -> None:
     from ray.train.torch import TorchConfig, TorchTrainer
 
     ray.init(
-        num_cpus=4, include_dashboard=False, object_store_memory=10**8,
+        num_cpus=4,
+        include_dashboard=False,
+        object_store_memory=10**8,
         _node_ip_address="127.0.0.1",
-    )  # fmt: skip
+    )
     TorchTrainer(
         train,
         train_loop_config={"folder": folder},

@@ -23,9 +23,11 @@ from regression import EXAMPLES, run
 
 pytestmark = pytest.mark.timeout(300)
 _DYNAMIC_ALLOCATION = (
-    "--conf", "spark.dynamicAllocation.enabled=true",
-    "--conf", "spark.dynamicAllocation.shuffleTracking.enabled=true",
-)  # fmt: skip
+    "--conf",
+    "spark.dynamicAllocation.enabled=true",
+    "--conf",
+    "spark.dynamicAllocation.shuffleTracking.enabled=true",
+)
 
 
 def main(folder: str) -> None:
@@ -56,9 +58,15 @@ def check_horovod_arguments() -> None:
         out = io.StringIO()
         err = io.StringIO()
         values = run_function(
-            report, args=["FLAVOR"], env={"FLAVOR": "7"}, stdout=out, stderr=err, nics={"lo"},
-            prefix_output_with_timestamp=True, start_timeout=120,
-        )  # fmt: skip
+            report,
+            args=["FLAVOR"],
+            env={"FLAVOR": "7"},
+            stdout=out,
+            stderr=err,
+            nics={"lo"},
+            prefix_output_with_timestamp=True,
+            start_timeout=120,
+        )
         assert values == ["7", "7"]
         for rank in range(2):
             assert re.search(rf"^[\d-]+ [\d:]+ \[{rank}\] café {rank}$", out.getvalue(), re.M)

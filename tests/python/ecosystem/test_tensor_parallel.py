@@ -23,12 +23,17 @@ def generate(model):
     tokenizer = transformers.AutoTokenizer.from_pretrained(EXAMPLE["MODEL"])
     inputs = tokenizer.apply_chat_template(
         [{"role": "user", "content": PROMPT}],
-        add_generation_prompt=True, return_dict=True, return_tensors="pt",
-    )  # fmt: skip
+        add_generation_prompt=True,
+        return_dict=True,
+        return_tensors="pt",
+    )
     output = model.generate(
         **inputs,
-        max_new_tokens=TOKENS, do_sample=False, output_logits=True, return_dict_in_generate=True,
-    )  # fmt: skip
+        max_new_tokens=TOKENS,
+        do_sample=False,
+        output_logits=True,
+        return_dict_in_generate=True,
+    )
     answer = output.sequences[0, -len(output.logits) :]
     return tokenizer.decode(answer, skip_special_tokens=True), torch.stack(output.logits)
 

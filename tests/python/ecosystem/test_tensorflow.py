@@ -110,9 +110,18 @@ def test_api_on_two_ranks(tmp_path, monkeypatch, keras):
 @pytest.mark.parametrize("side", ["compute", "training"])
 def test_data_service_delivers_each_element_once(tmp_path, monkeypatch, side):
     command = [
-        sys.executable, "-m", "hora.launch", "--horovod", "-np", "1", sys.executable,
-        "-m", "horovod.tensorflow.data.compute_worker", "--dispatcher-side", side,
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "hora.launch",
+        "--horovod",
+        "-np",
+        "1",
+        sys.executable,
+        "-m",
+        "horovod.tensorflow.data.compute_worker",
+        "--dispatcher-side",
+        side,
+    ]
     check_data_service(command, tmp_path, monkeypatch)
 
 

@@ -34,9 +34,14 @@ def pretrained(tmp_path: Path) -> Path:
     vocab = ["[UNK]", "[PAD]", "[CLS]", "[SEP]", "[MASK]", *letters]
     (tmp_path / "vocab.txt").write_text("\n".join(vocab))
     config = BertConfig(
-        vocab_size=len(vocab), pad_token_id=1, hidden_size=32, num_attention_heads=2,
-        intermediate_size=32, num_hidden_layers=1, initializer_range=0.2,
-    )  # fmt: skip
+        vocab_size=len(vocab),
+        pad_token_id=1,
+        hidden_size=32,
+        num_attention_heads=2,
+        intermediate_size=32,
+        num_hidden_layers=1,
+        initializer_range=0.2,
+    )
     torch.manual_seed(0)
     BertModel(config).save_pretrained(tmp_path)
     return tmp_path
@@ -47,8 +52,11 @@ def run_offline(*options: str) -> str:
     done = subprocess.run(
         [*HORARUN, EXAMPLE, *options],
         env=os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"},
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout + done.stderr
 

@@ -55,10 +55,23 @@ def test_the_final_weights_equal_those_of_an_uninterrupted_run(tmp_path, variant
     # horarun runs on h1, so that the job can lose the host of rank 0. h4 is the standby.
     with Hosts(4, tmp_path) as hosts:
         argv = hosts.horarun(
-            "-np", "2", "-H", "h2:1,h3:1,h4:1", "--max-restarts", "2", "--grace-period", "0.5",
-            "--commit-steps", str(_COMMIT_STEPS), "-x", "GLOO_SOCKET_IFNAME=eth0",
-            _PROGRAM, str(folder), variant, *map(str, stops),
-        )  # fmt: skip
+            "-np",
+            "2",
+            "-H",
+            "h2:1,h3:1,h4:1",
+            "--max-restarts",
+            "2",
+            "--grace-period",
+            "0.5",
+            "--commit-steps",
+            str(_COMMIT_STEPS),
+            "-x",
+            "GLOO_SOCKET_IFNAME=eth0",
+            _PROGRAM,
+            str(folder),
+            variant,
+            *map(str, stops),
+        )
         command = hosts.command("h1", *argv)
         job = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         os.kill(generator.choice(pids_of_waiting_ranks(job, 0, lines)), signal.SIGKILL)

@@ -150,8 +150,10 @@ def test_rearranged_buckets_are_reported_on_three_ranks(tmp_path):
 def test_table_has_every_built_in_callback_and_sampling_strategy():
     names = {case.partition(",")[0] for _, case, _ in TABLE}
     assert set(lightning.pytorch.callbacks.__all__) - names == {
-        "Callback", "Checkpoint", "ProgressBar",
-    }  # fmt: skip
+        "Callback",
+        "Checkpoint",
+        "ProgressBar",
+    }
     classes = inspect.getmembers(transformers.trainer_callback, inspect.isclass)
     callbacks = {name for name, kind in classes if issubclass(kind, transformers.TrainerCallback)}
     assert callbacks - names == {"TrainerCallback", "CallbackHandler"}

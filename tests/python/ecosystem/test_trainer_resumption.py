@@ -103,10 +103,16 @@ def train_with_lightning(_folder, make_loader, on_step):
 
     module = Regression()
     trainer = lightning.Trainer(
-        accelerator="cpu", max_steps=_STEPS, logger=False, enable_checkpointing=False,
-        enable_progress_bar=False, enable_model_summary=False, limit_val_batches=1,
-        val_check_interval=3, check_val_every_n_epoch=None,
-    )  # fmt: skip
+        accelerator="cpu",
+        max_steps=_STEPS,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        limit_val_batches=1,
+        val_check_interval=3,
+        check_val_every_n_epoch=None,
+    )
     trainer.fit(module, make_loader(), DataLoader(make_data(), 4))
     return {**module.state_dict(), **trainer.callback_metrics}
 
@@ -126,9 +132,15 @@ def train_with_transformers(folder, options, on_step):
     options = dict(options)
     data = options.pop("data", [{"inputs": x, "targets": y} for x, y in make_data()])
     arguments = transformers.TrainingArguments(
-        folder, use_cpu=True, max_steps=_STEPS, per_device_train_batch_size=4, learning_rate=0.1,
-        report_to="none", disable_tqdm=True, **options,
-    )  # fmt: skip
+        folder,
+        use_cpu=True,
+        max_steps=_STEPS,
+        per_device_train_batch_size=4,
+        learning_rate=0.1,
+        report_to="none",
+        disable_tqdm=True,
+        **options,
+    )
     transformers.Trainer(module, arguments, train_dataset=data).train()
     return module.state_dict()
 

@@ -44,12 +44,19 @@ def train(folder: str) -> None:
     trainer = Trainer(
         module,
         TrainingArguments(
-            folder, use_cpu=True, max_steps=STEPS, per_device_train_batch_size=SAMPLES // 2,
-            optim="sgd", learning_rate=RATE, lr_scheduler_type="constant", max_grad_norm=0,
-            save_strategy="no", report_to="none",
+            folder,
+            use_cpu=True,
+            max_steps=STEPS,
+            per_device_train_batch_size=SAMPLES // 2,
+            optim="sgd",
+            learning_rate=RATE,
+            lr_scheduler_type="constant",
+            max_grad_norm=0,
+            save_strategy="no",
+            report_to="none",
         ),
         train_dataset=[{"inputs": one, "targets": other} for one, other in make_data()],
-    )  # fmt: skip
+    )
     trainer.train()
     keep(module.model, folder)
 

@@ -162,9 +162,13 @@ def train(on_step, callbacks=(), collator=collate, data=None, resumes=False, **o
         "disable_tqdm": True,
     }  # fmt: skip
     trainer = options.pop("trainer_class", transformers.Trainer)(
-        Network(), transformers.TrainingArguments("saved", **defaults | options), collator,
-        data or make_rows(), make_rows(4), callbacks=[*callbacks, Steps(on_step)],
-    )  # fmt: skip
+        Network(),
+        transformers.TrainingArguments("saved", **defaults | options),
+        collator,
+        data or make_rows(),
+        make_rows(4),
+        callbacks=[*callbacks, Steps(on_step)],
+    )
     last = transformers.trainer_utils.get_last_checkpoint("saved") if resumes else None
     output = trainer.train(resume_from_checkpoint=last)
     return {**trainer.model.state_dict(), "loss": output.training_loss, "step": output.global_step}

@@ -188,8 +188,10 @@ def test_accented_values_work_under_an_ascii_locale(tmp_path):
     options = ["-np", "1", "--config-file", "job.yaml"]
     subprocess.run(
         [sys.executable, "-m", "hora.launch", *options, "printenv", "NAME"],
-        cwd=tmp_path, env=os.environ | ascii_locale, check=True,
-    )  # fmt: skip
+        cwd=tmp_path,
+        env=os.environ | ascii_locale,
+        check=True,
+    )
     output = os.path.join(os.fsencode(tmp_path), "résultats/rank.0/stdout".encode())
     with open(output, "rb") as file:
         assert file.read() == "café\n".encode()

@@ -16,9 +16,12 @@ from hora.launch.options.cpu_binding import assign_cpus, threads_per_rank
 from hora.probes.cpus import cpu_sockets
 
 REPORT = (
-    "--", sys.executable, "-S", "-c",
+    "--",
+    sys.executable,
+    "-S",
+    "-c",
     "import os; print(sorted(os.sched_getaffinity(0)), os.environ['OMP_NUM_THREADS'])",
-)  # fmt: skip
+)
 PAIR = sorted(os.sched_getaffinity(0))[:2]
 needs_two_cpus = pytest.mark.skipif(len(PAIR) < 2, reason="needs two CPUs")
 

@@ -47,8 +47,12 @@ def test_launcher_of_several_hosts_raises_its_limit():
     program = f"from hora.launch.cli import main\n{_LOW_LIMIT}\nraise SystemExit(main())"
     done = subprocess.run(
         [sys.executable, "-c", program, "-H", "one:1,two:1", "true"],
-        env=environment(), capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
 
 

@@ -25,11 +25,14 @@ def tasks(tmp_path):
         env |= {"SLURM_STEP_TASKS_PER_NODE": "2", "HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}
         processes = [
             subprocess.Popen(
-                argv, env=os.environ | env | variables | {"SLURM_PROCID": n, "SLURM_LOCALID": n},
-                stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+                argv,
+                env=os.environ | env | variables | {"SLURM_PROCID": n, "SLURM_LOCALID": n},
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
             )
             for n in "01"
-        ]  # fmt: skip
+        ]
         try:
             outputs = [process.communicate(timeout=60) for process in processes]
         finally:

@@ -123,9 +123,19 @@ def test_scripts_and_modules_run_with_this_python(launch, tmp_path):
 
 def test_variables_reach_the_ranks(launch):
     options = (
-        "-x", "GIVEN=a=b", "-x", "TAKEN", "--stall-warning", "3", "--stall-abort", "4.5",
-        "--start-timeout", "60", "--log-level", "DEBUG",
-    )  # fmt: skip
+        "-x",
+        "GIVEN=a=b",
+        "-x",
+        "TAKEN",
+        "--stall-warning",
+        "3",
+        "--stall-abort",
+        "4.5",
+        "--start-timeout",
+        "60",
+        "--log-level",
+        "DEBUG",
+    )
     script = (
         "echo $GIVEN $TAKEN $HORA_STALL_WARNING_SECONDS $HORA_STALL_ABORT_SECONDS "
         "$HORA_START_TIMEOUT_SECONDS $HORA_LOG_LEVEL"

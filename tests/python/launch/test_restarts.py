@@ -51,9 +51,13 @@ def test_a_killed_rank_restarts_all_ranks_with_torchruns_variables(ssh, start, p
 @PLACES
 def test_the_last_failure_gives_the_exit_status(ssh, launch, place):
     code, lines, err = launch(
-        *place, "--max-restarts", "2", "sh", "-c",
+        *place,
+        "--max-restarts",
+        "2",
+        "sh",
+        "-c",
         "[ $RANK = 1 ] || exit 0; echo $TORCHELASTIC_RESTART_COUNT; exit 7",
-    )  # fmt: skip
+    )
     assert (code, lines) == (7, ["[1] 0", "[1] 1", "[1] 2"]), err
     assert "no restart is left (--max-restarts 2)" in err
 

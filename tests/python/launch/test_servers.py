@@ -114,8 +114,12 @@ def test_standalone_server_serves_and_saves_a_snapshot(tmp_path):
     secret = tmp_path / "secret"
     rejected = subprocess.run(
         [*argv, "--secret-file", str(secret)],
-        env=environment(), capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert (rejected.returncode, rejected.stdout) == (1, "")
     assert f"hora server: secret file {secret}: No such file" in rejected.stderr
     secret.touch(mode=0o600)
@@ -128,9 +132,13 @@ def test_standalone_server_serves_and_saves_a_snapshot(tmp_path):
     try:
         name, _, address = server.stdout.readline().decode().strip().partition("=")
         ran = subprocess.run(
-            [sys.executable, "-c", _TRAINING_SCRIPT], env=environment(**more, **{name: address}),
-            capture_output=True, text=True, timeout=DEADLINE_S, check=True,
-        )  # fmt: skip
+            [sys.executable, "-c", _TRAINING_SCRIPT],
+            env=environment(**more, **{name: address}),
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_S,
+            check=True,
+        )
         assert "result 40.0" in ran.stdout
         server.terminate()
         assert server.wait(DEADLINE_S) == 0

@@ -71,15 +71,34 @@ def test_topology_and_rendezvous_endpoint_of_each_rank(ssh, launch):
 
 def test_ssh_gets_an_argument_vector(ssh, launch):
     options = (
-        "--ssh-port", "2222", "-i", "/keys/my key", "--ssh-option", "ProxyJump=a b",
-        "--connect-timeout", "7",
-    )  # fmt: skip
+        "--ssh-port",
+        "2222",
+        "-i",
+        "/keys/my key",
+        "--ssh-option",
+        "ProxyJump=a b",
+        "--connect-timeout",
+        "7",
+    )
     assert launch("-H", "me@one:1,[::1%lo]:1", *options, "true")[0] == 0
     first, second = sorted(ssh.calls(), reverse=True)
     assert first[:15] == [
-        "-T", "-o", "BatchMode=yes", "-o", "ProxyJump=a b", "-p", "2222", "-i", "/keys/my key",
-        "-o", "ConnectTimeout=7", "-o", "ClearAllForwardings=yes", "-o", "ForwardX11=no",
-    ]  # fmt: skip
+        "-T",
+        "-o",
+        "BatchMode=yes",
+        "-o",
+        "ProxyJump=a b",
+        "-p",
+        "2222",
+        "-i",
+        "/keys/my key",
+        "-o",
+        "ConnectTimeout=7",
+        "-o",
+        "ClearAllForwardings=yes",
+        "-o",
+        "ForwardX11=no",
+    ]
     end = first.index("--")
     assert first[end + 1 : end + 3] == ["me@one", sys.executable]
     assert first[-1] == str(PACKAGE_ROOT)

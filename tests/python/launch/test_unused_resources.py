@@ -66,9 +66,13 @@ def test_horarun_in_each_task_of_srun_needs_nnodes(monkeypatch):
 def test_single_process_warns_once(variables, text):
     program = "from hora import runtime as r; r.init(); r.shutdown(); r.init(); print(r.size())"
     result = subprocess.run(
-        [sys.executable, "-c", program], env=environment(**variables), capture_output=True,
-        text=True, timeout=DEADLINE_S, check=True,
-    )  # fmt: skip
+        [sys.executable, "-c", program],
+        env=environment(**variables),
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=True,
+    )
     assert (result.stdout, result.stderr.count("hora: ")) == ("1\n", bool(text)), result.stderr
     assert text in result.stderr
 

@@ -126,6 +126,12 @@ def parameter_client() -> _core.ParameterClient:
     index = int(os.environ.get("RANK", "0"))
     ranks = int(os.environ.get("WORLD_SIZE", "1"))
     return _core.ParameterClient(
-        os.environ["HORA_SERVERS"].split(","), secret.job_id, bytes.fromhex(secret.key), index,
-        (1, index, ranks), 0, True, 60,
-    )  # fmt: skip
+        os.environ["HORA_SERVERS"].split(","),
+        secret.job_id,
+        bytes.fromhex(secret.key),
+        index,
+        (1, index, ranks),
+        0,
+        True,
+        60,
+    )

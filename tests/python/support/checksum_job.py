@@ -178,9 +178,12 @@ def main() -> None:
     state = State(plan)
     train(state, int(sys.argv[2]))
     report = {
-        "slot": plan.slot, "done": state.done, "total": state.total, "groups": state.groups,
+        "slot": plan.slot,
+        "done": state.done,
+        "total": state.total,
+        "groups": state.groups,
         "pause": state.longest_pause(),
-    }  # fmt: skip
+    }
     os.write(1, f"{json.dumps(report)}\n".encode())
 
 

@@ -26,9 +26,13 @@ class Kubectl:
     def run(self, *argv: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a command that may fail."""
         return subprocess.run(
-            [*self._argv, *argv], input=stdin, capture_output=True, text=True, check=False,
+            [*self._argv, *argv],
+            input=stdin,
+            capture_output=True,
+            text=True,
+            check=False,
             timeout=60,
-        )  # fmt: skip
+        )
 
     def __call__(self, *argv: str, stdin: str = "") -> str:
         """Runs a command that must succeed, and returns its output."""
@@ -50,12 +54,18 @@ def control_plane(folder: Path) -> Iterator[Kubectl]:
     (folder / "tokens").write_text(f"{token},admin,admin,system:masters\n")
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     server = {"server": "https://127.0.0.1:6443", "certificate-authority": "apiserver.crt"}
-    config.write_text(json.dumps({
-        "apiVersion": "v1", "kind": "Config", "current-context": "test",
-        "clusters": [{"name": "test", "cluster": server}],
-        "users": [{"name": "admin", "user": {"token": token}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
-    }))  # fmt: skip
+    config.write_text(
+        json.dumps(
+            {
+                "apiVersion": "v1",
+                "kind": "Config",
+                "current-context": "test",
+                "clusters": [{"name": "test", "cluster": server}],
+                "users": [{"name": "admin", "user": {"token": token}}],
+                "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+            }
+        )
+    )
     kubectl = Kubectl(config)
     with ExitStack() as stack:
 
@@ -67,18 +77,27 @@ def control_plane(folder: Path) -> Iterator[Kubectl]:
 
         start("etcd")
         start(
-            "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", f"--cert-dir={folder}",
-            "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
-            "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.96.0.0/24",
-            "--token-auth-file=tokens", "--service-account-issuer=test",
-            f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}",
-        )  # fmt: skip
+            "kube-apiserver",
+            "--etcd-servers=http://127.0.0.1:2379",
+            f"--cert-dir={folder}",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",
+            "--service-cluster-ip-range=10.96.0.0/24",
+            "--token-auth-file=tokens",
+            "--service-account-issuer=test",
+            f"--service-account-key-file={key}",
+            f"--service-account-signing-key-file={key}",
+        )
         label = ("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
         wait_until(lambda: kubectl.run(*label).returncode == 0, f"the API server in {folder}")
         start(
-            "kube-controller-manager", f"--kubeconfig={config}", "--leader-elect=false",
+            "kube-controller-manager",
+            f"--kubeconfig={config}",
+            "--leader-elect=false",
             "--node-startup-grace-period=1h",  # no kubelet reports the state of a node
-            "--secure-port=0", "--controllers=" + ",".join(f"{x}-controller" for x in _CONTROLLERS),
-        )  # fmt: skip
+            "--secure-port=0",
+            "--controllers=" + ",".join(f"{x}-controller" for x in _CONTROLLERS),
+        )
         wait_until(lambda: kubectl.get("serviceaccounts"), f"the controllers in {folder}")
         yield kubectl

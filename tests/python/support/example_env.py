@@ -25,8 +25,10 @@ class Net(nn.Sequential):
 
     def __init__(self) -> None:
         layers = {
-            "embed": nn.Linear(INPUTS, 8), "norm": nn.BatchNorm1d(8), "head": nn.Linear(8, CLASSES)
-        }  # fmt: skip
+            "embed": nn.Linear(INPUTS, 8),
+            "norm": nn.BatchNorm1d(8),
+            "head": nn.Linear(8, CLASSES),
+        }
         super().__init__(OrderedDict(layers))
 
 

@@ -75,9 +75,12 @@ def forked_python(*modules: str) -> str:
         listener.bind(address)
         listener.listen()
         server = subprocess.Popen(
-            [sys.executable, "-u", __file__, str(listener.fileno()), *modules], env=env,
-            stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=[listener.fileno()],
-        )  # fmt: skip
+            [sys.executable, "-u", __file__, str(listener.fileno()), *modules],
+            env=env,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            pass_fds=[listener.fileno()],
+        )
     atexit.register(server.stdin.close)  # the server exits at the end of its input
     subprocess.run([command, "-c", ""], check=True)  # no job's timeout includes the imports
     return str(command)
@@ -96,9 +99,13 @@ def horarun(
     with log.open("a") as file:
         try:
             code = subprocess.call(
-                [*launcher, sys.executable, *script], env=os.environ | {"OMP_NUM_THREADS": "1"},
-                stdin=subprocess.DEVNULL, stdout=file, stderr=file, timeout=TIMEOUT_S,
-            )  # fmt: skip
+                [*launcher, sys.executable, *script],
+                env=os.environ | {"OMP_NUM_THREADS": "1"},
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                timeout=TIMEOUT_S,
+            )
         except subprocess.TimeoutExpired:
             code = -signal.SIGKILL
             print(f"the job was killed after a timeout of {TIMEOUT_S} s", file=file)

@@ -20,10 +20,13 @@ def expected_variables(rank: int, hosts: Sequence[str], horovod: bool = False) -
     }  # fmt: skip
     if horovod:
         values |= {
-            "HOROVOD_RANK": rank, "HOROVOD_SIZE": size,
-            "HOROVOD_LOCAL_RANK": local_rank, "HOROVOD_LOCAL_SIZE": local_size,
-            "HOROVOD_CROSS_RANK": cross.index(host), "HOROVOD_CROSS_SIZE": len(cross),
-        }  # fmt: skip
+            "HOROVOD_RANK": rank,
+            "HOROVOD_SIZE": size,
+            "HOROVOD_LOCAL_RANK": local_rank,
+            "HOROVOD_LOCAL_SIZE": local_size,
+            "HOROVOD_CROSS_RANK": cross.index(host),
+            "HOROVOD_CROSS_SIZE": len(cross),
+        }
     return {name: str(value) for name, value in values.items()}
 
 

@@ -38,9 +38,14 @@ def run_in_new_namespace(item: pytest.Item) -> None:
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [*prefix, *command], cwd=item.config.rootpath, env=os.environ | {_INSIDE: "1"},
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
-        )  # fmt: skip
+            [*prefix, *command],
+            cwd=item.config.rootpath,
+            env=os.environ | {_INSIDE: "1"},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
 
     if (probe := run("true")).returncode != 0:
         pytest.skip(f"cannot create a network namespace: {probe.stdout.strip()}")

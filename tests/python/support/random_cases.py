@@ -79,8 +79,10 @@ def cases(draw: st.DrawFn, size: int, sets: list[list[int]]) -> list[Case]:
     """Generates concurrent operations and the order in which each rank submits them."""
     drawn = draw(st.lists(operations(size, sets), min_size=1, max_size=5))
     order = st.permutations(range(len(drawn)))
-    return [{"operation": each, "orders": [draw(order) for _ in range(size)] if not i else None}
-            for i, each in enumerate(drawn)]  # fmt: skip
+    return [
+        {"operation": each, "orders": [draw(order) for _ in range(size)] if not i else None}
+        for i, each in enumerate(drawn)
+    ]
 
 
 def _random_tensor(spec: Case, rows: int | None, seed: list[int]) -> torch.Tensor:
@@ -127,10 +129,12 @@ class RankOperation:
         self.set = sets[tuple(self.ranks)]
         # indexed by tensor, then by rank in the set
         self.operands = [
-            [_random_tensor(spec, self._rows(spec, p), [case["seed"], t, rank])
-             for p, rank in enumerate(self.ranks)]
+            [
+                _random_tensor(spec, self._rows(spec, p), [case["seed"], t, rank])
+                for p, rank in enumerate(self.ranks)
+            ]
             for t, spec in enumerate(case["tensors"])
-        ]  # fmt: skip
+        ]
         self.inputs = [
             _with_layout(by_rank[self.index].clone().to(device_type()), spec["layout"])
             for by_rank, spec in zip(self.operands, case["tensors"], strict=True)
@@ -148,8 +152,11 @@ class RankOperation:
         kind = self.case["kind"]
         options: dict[str, Any] = {"name": self.name, "process_set": self.set}
         if kind in REDUCTIONS:
-            options |= {"op": getattr(hvd, case["op"]), "prescale_factor": case["prescale"],
-                        "postscale_factor": case["postscale"]}  # fmt: skip
+            options |= {
+                "op": getattr(hvd, case["op"]),
+                "prescale_factor": case["prescale"],
+                "postscale_factor": case["postscale"],
+            }
         if kind.startswith("broadcast"):
             options["root_rank"] = case["root"]
         if kind == "alltoall" and not case["equal"]:
@@ -197,7 +204,9 @@ class RankOperation:
         if np.array_equal(reference.bits(actual), reference.bits(expected)):
             return
         # NaN payloads may differ from the reference.
-        wide = [t.cpu().to(torch.complex128 if t.is_complex() else torch.float64)
-                for t in (actual, expected)]  # fmt: skip
+        wide = [
+            t.cpu().to(torch.complex128 if t.is_complex() else torch.float64)
+            for t in (actual, expected)
+        ]
         assert torch.isnan(wide[1]).any(), f"{label}: {actual} is not {expected}"
         torch.testing.assert_close(*wide, rtol=0, atol=0, equal_nan=True, msg=label)

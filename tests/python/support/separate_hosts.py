@@ -114,8 +114,11 @@ class SlurmOnHosts(ExitStack):
         with (self._folder / f"{program}.{host}.log").open("w") as log:
             process = subprocess.Popen(
                 self._hosts.command(host, find_tool(program), *options),
-                env=os.environ | self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+                env=os.environ | self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
         self.callback(process.wait)
         self.callback(process.kill)
 

@@ -100,10 +100,15 @@ class Slurm:
         key.chmod(0o600)
         self._write_configuration()
         self._daemon(
-            "munged", "--foreground", "--force", f"--key-file={key}",
-            f"--socket={folder}/munge.sock", f"--pid-file={folder}/munged.pid",
-            f"--log-file={folder}/munged.log", f"--seed-file={folder}/munge.seed",
-        )  # fmt: skip
+            "munged",
+            "--foreground",
+            "--force",
+            f"--key-file={key}",
+            f"--socket={folder}/munge.sock",
+            f"--pid-file={folder}/munged.pid",
+            f"--log-file={folder}/munged.log",
+            f"--seed-file={folder}/munge.seed",
+        )
         self._wait_for("munge's socket", (folder / "munge.sock").exists)
         self._daemon("slurmctld", "-D")
         for node in ("n1", "n2"):
@@ -186,9 +191,11 @@ def _private_network() -> Iterator[None]:
         try:
             # Slurm cannot resolve any name on a host that has only loopback (AI_ADDRCONFIG).
             commands = (
-                "link set lo up", "link add eth0 up type veth peer name other",
-                "link set other up", "address add 10.77.0.1/24 dev eth0",
-            )  # fmt: skip
+                "link set lo up",
+                "link add eth0 up type veth peer name other",
+                "link set other up",
+                "address add 10.77.0.1/24 dev eth0",
+            )
             subprocess.run(
                 [_find("ip"), "-batch", "-"],
                 input="\n".join(commands) + "\n",

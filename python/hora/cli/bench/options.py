@@ -77,8 +77,14 @@ def make_parser() -> ArgumentParser:
     add("-np", "--num-proc", **number, default=2, help="number of ranks" + default)
     add("-b", "--min-bytes", **size, default="8", help="smallest size" + default)
     add("-e", "--max-bytes", **size, default="64M", help="largest size" + default)
-    add("-f", "--step-factor", type=_at_least(2), default=4, metavar="N",
-        help="factor between consecutive sizes" + default)  # fmt: skip
+    add(
+        "-f",
+        "--step-factor",
+        type=_at_least(2),
+        default=4,
+        metavar="N",
+        help="factor between consecutive sizes" + default,
+    )
     add("-o", "--op", choices=REDUCTIONS, default="sum", help="reduction operation" + default)
     add("-d", "--dtype", choices=_DTYPES, default="float32", help="element type" + default)
     add("-n", "--iters", **number, default=20, help="timed calls in each of 5 rounds" + default)

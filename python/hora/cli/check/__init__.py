@@ -109,15 +109,21 @@ def print_build() -> None:
     has_nccl = has_cuda_plugin() and probe_gpus().nccl_version > 0
     parts = {
         "Available Frameworks": {
-            "TensorFlow": has_tensorflow, "PyTorch": has_torch, "MXNet": False,
+            "TensorFlow": has_tensorflow,
+            "PyTorch": has_torch,
+            "MXNet": False,
         },
         "Available Controllers": {"MPI": False, "Gloo": False, "hora": has_core},
         "Available Tensor Operations": {
-            "NCCL": has_nccl, "DDL": False, "CCL": False, "MPI": "mpi" in engines,
-            "Gloo": "gloo" in engines, "hora, shared memory": has_core,
+            "NCCL": has_nccl,
+            "DDL": False,
+            "CCL": False,
+            "MPI": "mpi" in engines,
+            "Gloo": "gloo" in engines,
+            "hora, shared memory": has_core,
             "hora, TCP": has_core,
         },
-    }  # fmt: skip
+    }
     parts["This machine"] = {
         f"{finding.part}: {finding.detail}": finding.state in ("ok", "warning")
         for finding in machine_findings()

@@ -47,12 +47,18 @@ def found_findings() -> list[Finding]:
         _check_openssl(),
         _check_program("ssh", "ssh", "-V", "openssh-client", "needed for multi-host jobs"),
         _check_torchrun(),
-        _check_mpirun("mpirun_openmpi", "Open MPI's mpirun", "openmpi-bin",
-                      ("mpirun.openmpi",), ("Open MPI", "OpenRTE")),
-        _check_mpirun("mpirun_mpich", "MPICH's mpirun", "mpich",
-                      ("mpirun.mpich", "mpiexec.hydra"), ("HYDRA",)),
+        _check_mpirun(
+            "mpirun_openmpi",
+            "Open MPI's mpirun",
+            "openmpi-bin",
+            ("mpirun.openmpi",),
+            ("Open MPI", "OpenRTE"),
+        ),
+        _check_mpirun(
+            "mpirun_mpich", "MPICH's mpirun", "mpich", ("mpirun.mpich", "mpiexec.hydra"), ("HYDRA",)
+        ),
         _check_program("srun", "srun", "--version", "slurm-client", "needed only under Slurm"),
-    ]  # fmt: skip
+    ]
 
 
 def check_core() -> Finding:

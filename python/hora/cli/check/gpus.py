@@ -102,12 +102,14 @@ def _check_devices(info: GpuInfo, has_driver: bool) -> list[Finding]:
     total = Finding("gpus", "GPUs", "ok", f"{len(info.gpus)} visible; {info.cuda}")
     return [total] + [
         Finding(
-            f"gpu_{index}", f"GPU {index}", "ok",
+            f"gpu_{index}",
+            f"GPU {index}",
+            "ok",
             f"{gpu.name}, {gpu.memory_bytes >> 20} MiB, compute {gpu.compute}, {gpu.uuid}"
             + (", a MIG slice: one rank per slice" if gpu.is_slice else ""),
         )
         for index, gpu in enumerate(info.gpus)
-    ]  # fmt: skip
+    ]
 
 
 def _check_torch(info: GpuInfo, has_driver: bool) -> Finding:

@@ -62,10 +62,15 @@ def network_findings(environ: Mapping[str, str]) -> tuple[Finding, list[dict[str
     except HoraError as error:
         failure = str(error)
     interfaces = [
-        {"name": name, "address": address, "prefix_length": length, "is_up": is_up,
-         "is_chosen": address == chosen}
+        {
+            "name": name,
+            "address": address,
+            "prefix_length": length,
+            "is_up": is_up,
+            "is_chosen": address == chosen,
+        }
         for name, address, length, is_up in listed
-    ]  # fmt: skip
+    ]
     if failure and configured:
         advice = "set HORA_NETWORK_INTERFACES to one of the interfaces below, or unset it"
         return Finding(key, part, "failed", failure, advice), interfaces

@@ -110,21 +110,29 @@ def _parser() -> ArgumentParser:
         allow_abbrev=False,
     )
     parser.add_argument(
-        "-np", "-n", "--num-proc", dest="size", metavar="N",
+        "-np",
+        "-n",
+        "--num-proc",
+        dest="size",
+        metavar="N",
         help="number of ranks (default: all slots of the hosts; on this host, 2 to "
         f"{_MAX_DEFAULT_RANKS} depending on the cores)",
-    )  # fmt: skip
+    )
     parser.add_argument("-H", "--hosts", metavar="H:N,…", help="hosts and their number of slots")
     parser.add_argument("-hostfile", "--hostfile", metavar="F", help="read the hosts from a file")
     parser.add_argument(
-        "--seconds", type=argparse_type(seconds(3600, low=1)), default=_SECONDS, metavar="S",
+        "--seconds",
+        type=argparse_type(seconds(3600, low=1)),
+        default=_SECONDS,
+        metavar="S",
         help=f"approximate duration (default: {_SECONDS})",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--gpu", action="store_true",
+        "--gpu",
+        action="store_true",
         help="test CUDA tensors, side streams, mixed-precision training, PyTorch's NCCL backend "
         "and a late rank, by default on one rank per GPU, and describe the host for a bug report",
-    )  # fmt: skip
+    )
     parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
     parser.other_options = build_parser("hora test").options()
     return parser
@@ -228,9 +236,14 @@ def _run_job(
     with tempfile.TemporaryFile("w+") as errors:
         # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
         process = subprocess.Popen(
-            argv, env={**defaults, **os.environ}, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=errors, text=True, start_new_session=True,
-        )  # fmt: skip
+            argv,
+            env={**defaults, **os.environ},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            text=True,
+            start_new_session=True,
+        )
         timeout_s = limit_s + (_GPU_GRACE_S if task["gpu"] else _GRACE_S)
         timers = [
             threading.Timer(timeout_s, process.send_signal, [signal.SIGTERM]),
@@ -300,9 +313,13 @@ def _progress(total_s: float) -> Iterator[Callable[[str], None]]:
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
     bar = Progress(
-        TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn(),
-        console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty(),
-    )  # fmt: skip
+        TextColumn("{task.description}"),
+        BarColumn(),
+        TimeElapsedColumn(),
+        console=Console(stderr=True),
+        transient=True,
+        disable=not sys.stderr.isatty(),
+    )
     begin = time.monotonic()
     with bar:
         task = bar.add_task("starting", total=total_s)

@@ -45,9 +45,12 @@ class Reduction(NamedTuple):
     def options(self, kind: int) -> _core.Options:
         """Returns the parameters in the form of the engine."""
         return _core.Options(
-            kind, reduce_op=self.op, prescale=self.prescale, postscale=self.postscale,
+            kind,
+            reduce_op=self.op,
+            prescale=self.prescale,
+            postscale=self.postscale,
             process_set=self.process_set,
-        )  # fmt: skip
+        )
 
 
 def allreduce(tensors: Sequence[Any], reduction: Reduction, name: AnyName) -> list[Any]:

@@ -57,9 +57,18 @@ def allreduce(
     See ``hora.torch.allreduce`` for the arguments.
     """
     return grouped_allreduce(
-        [tensor], average, device_dense, device_sparse, compression, op, prescale_factor,
-        postscale_factor, process_set, ignore_name_scope, name,
-    )[0]  # fmt: skip
+        [tensor],
+        average,
+        device_dense,
+        device_sparse,
+        compression,
+        op,
+        prescale_factor,
+        postscale_factor,
+        process_set,
+        ignore_name_scope,
+        name,
+    )[0]
 
 
 @without_autograph
@@ -122,9 +131,15 @@ def reducescatter(
 ) -> Any:
     """Reduces over all ranks and returns this rank's share of the rows."""
     return grouped_reducescatter(
-        [tensor], device_dense, compression, op, process_set, prescale_factor, postscale_factor,
+        [tensor],
+        device_dense,
+        compression,
+        op,
+        process_set,
+        prescale_factor,
+        postscale_factor,
         name,
-    )[0]  # fmt: skip
+    )[0]
 
 
 @without_autograph

@@ -224,7 +224,9 @@ class ElasticController:
         }
         self_reported = [rank for rank in running if rank.exit_report.exit_code]
         candidates = [*failed, *self_reported, *(rank for rank in running if rank in named)]
-        return root_cause({
-            rank: FailureInfo(rank.exit_report.is_secondary, was_killed=rank.was_killed)
-            for rank in candidates
-        })  # fmt: skip
+        return root_cause(
+            {
+                rank: FailureInfo(rank.exit_report.is_secondary, was_killed=rank.was_killed)
+                for rank in candidates
+            }
+        )

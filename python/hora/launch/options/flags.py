@@ -175,9 +175,10 @@ _HOROVOD = (
 )  # fmt: skip
 # By argparse destination. Of the external launchers, only Open MPI passes these options to ssh.
 SSH_FLAGS = {
-    "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
+    "ssh_port": "--ssh-port",
+    "ssh_identity_file": "--ssh-identity-file",
     "ssh_options": "--ssh-option",
-}  # fmt: skip
+}
 
 _COUNT = int_in_range(0, 1 << 31)
 _NO_GLOO = "hora has its own control plane; --backend gloo sends tensor data through Gloo"
@@ -236,9 +237,13 @@ def add_horovod_flags(parser: argparse.ArgumentParser) -> None:
     add_options(group, _HOROVOD)
     for ignored in IGNORED_FLAGS:
         group.add_argument(
-            *ignored.flags, dest="ignored", action=_IgnoredFlagAction, const=ignored,
-            nargs=len(ignored.values), help=argparse.SUPPRESS,
-        )  # fmt: skip
+            *ignored.flags,
+            dest="ignored",
+            action=_IgnoredFlagAction,
+            const=ignored,
+            nargs=len(ignored.values),
+            help=argparse.SUPPRESS,
+        )
     names = ", ".join(ignored.flags[0] for ignored in IGNORED_FLAGS)
     text = f"Accepted for compatibility, but ignored: {names}."
     group.description = textwrap.fill(text, 76, break_on_hyphens=False)

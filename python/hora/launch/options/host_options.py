@@ -114,9 +114,10 @@ def split_option_value(flag: str, text: str | None) -> list[str]:
 def single_host_warnings(given: argparse.Namespace, uses_network: bool = False) -> list[str]:
     """Returns a warning, if needed, about the options that have no effect on a single host."""
     flags = [
-        flag for name, flag in _MULTI_HOST_ONLY.items()
+        flag
+        for name, flag in _MULTI_HOST_ONLY.items()
         if getattr(given, name, None) and not (name == INTERFACES and uses_network)
-    ]  # fmt: skip
+    ]
     have = "has" if len(flags) == 1 else "have"
     reason = "all ranks are on this host, which needs no network"
     return [f"{', '.join(flags)} {have} no effect: {reason}"] if flags else []
@@ -179,8 +180,15 @@ def _default_master_port(environ: Mapping[str, str], servers: int) -> int:
 
 
 def _validate_standalone(args: argparse.Namespace) -> None:
-    given = [flag for flag, value in (("--hosts", args.hosts), ("--hostfile", args.hostfile),
-                                      ("--master-addr", args.master_addr)) if value]  # fmt: skip
+    given = [
+        flag
+        for flag, value in (
+            ("--hosts", args.hosts),
+            ("--hostfile", args.hostfile),
+            ("--master-addr", args.master_addr),
+        )
+        if value
+    ]
     given += [f"--nnodes {args.nnodes}"] if args.nnodes and args.nnodes > 1 else []
     if given:
         raise UsageError(f"--standalone is for this host alone: drop it, or {', '.join(given)}")

@@ -110,9 +110,12 @@ class HostScript:
     def start(self, **options: Any) -> subprocess.Popen[bytes]:
         """Starts the script in its own session, with a non-blocking stdout. Raises OSError."""
         process = subprocess.Popen(
-            ["/bin/sh", "-c", self.command], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            start_new_session=True, **options,
-        )  # fmt: skip
+            ["/bin/sh", "-c", self.command],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+            **options,
+        )
         assert process.stdout
         os.set_blocking(process.stdout.fileno(), False)
         return process
@@ -204,9 +207,12 @@ def _merge(known: Host, host: Host, slots: int) -> Host:
                 "keep one of them"
             )
     return replace(
-        known, slots=slots, advertise=known.advertise or host.advertise,
-        rack=known.rack or host.rack, ignored=tuple(dict.fromkeys(known.ignored + host.ignored)),
-    )  # fmt: skip
+        known,
+        slots=slots,
+        advertise=known.advertise or host.advertise,
+        rack=known.rack or host.rack,
+        ignored=tuple(dict.fromkeys(known.ignored + host.ignored)),
+    )
 
 
 def _local_names(names: Sequence[str]) -> set[str]:

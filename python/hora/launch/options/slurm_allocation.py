@@ -16,9 +16,11 @@ from hora.membership import native
 
 _QUERY_TIMEOUT_S = 20.0
 _INCOMPATIBLE_FLAGS = {
-    "script": "--host-discovery-script", "standalone": "--standalone", "nnodes": "--nnodes",
+    "script": "--host-discovery-script",
+    "standalone": "--standalone",
+    "nnodes": "--nnodes",
     **SSH_FLAGS,
-}  # fmt: skip
+}
 
 
 def validate_slurm_options(args: argparse.Namespace) -> None:

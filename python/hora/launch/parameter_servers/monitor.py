@@ -73,10 +73,21 @@ class Server:
         self.address = address
         self._env = {**os.environ, **settings}
         self._command = [
-            sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, "server", "--listen", address,
-            "--secret-file", settings[SECRET_FILE], "--snapshot", str(snapshot),
-            "--save-every", str(_SAVE_EVERY_S), "--all-addresses",
-        ]  # fmt: skip
+            sys.executable,
+            "-c",
+            _ENTRY_CODE,
+            IMPORTED_FROM,
+            "server",
+            "--listen",
+            address,
+            "--secret-file",
+            settings[SECRET_FILE],
+            "--snapshot",
+            str(snapshot),
+            "--save-every",
+            str(_SAVE_EVERY_S),
+            "--all-addresses",
+        ]
         self._early_exits = 0
 
     def start(self) -> IO[bytes]:
@@ -101,8 +112,11 @@ class Server:
         should_restart = self._early_exits < _MAX_EARLY_EXITS
         status = f"signal {-code}" if code < 0 else f"exit code {code}"
         action = "restarting it" if should_restart else "giving up"
-        print(f"hora: the parameter server at {self.address} has exited ({status}); {action}",
-              file=sys.stderr, flush=True)  # fmt: skip
+        print(
+            f"hora: the parameter server at {self.address} has exited ({status}); {action}",
+            file=sys.stderr,
+            flush=True,
+        )
         return should_restart
 
     def kill(self) -> None:

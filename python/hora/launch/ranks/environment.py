@@ -84,9 +84,11 @@ class HostEnvironment:
 def size_variables(layout: HostLayout, host: int, size: int) -> dict[str, str]:
     """Returns the launcher variables that count ranks and hosts."""
     values = {
-        "WORLD_SIZE": size, "ROLE_WORLD_SIZE": size, "LOCAL_WORLD_SIZE": layout.sizes[host],
+        "WORLD_SIZE": size,
+        "ROLE_WORLD_SIZE": size,
+        "LOCAL_WORLD_SIZE": layout.sizes[host],
         "GROUP_WORLD_SIZE": len(layout.sizes),
-    }  # fmt: skip
+    }
     return {name: str(value) for name, value in values.items()}
 
 
@@ -94,9 +96,11 @@ def _host_variables(host: HostEnvironment, size: int) -> dict[str, str]:
     """Returns the launcher variables that are equal on all ranks of a host."""
     values = {
         **size_variables(host.layout, host.index, size),
-        "GROUP_RANK": host.index, "ROLE_NAME": "default",
-        "MASTER_ADDR": host.master_address, "MASTER_PORT": host.master_port,
-    }  # fmt: skip
+        "GROUP_RANK": host.index,
+        "ROLE_NAME": "default",
+        "MASTER_ADDR": host.master_address,
+        "MASTER_PORT": host.master_port,
+    }
     if host.horovod:
         values["HOROVOD_HOSTNAME"] = host.host_name
     return {name: str(value) for name, value in values.items()}
@@ -179,8 +183,12 @@ def rank_environment(
 def slurm_task_environment(job: Mapping[str, str], topology: RankTopology) -> dict[str, str]:
     """Returns the variables that srun would set for this rank, given those of its agent."""
     values = {
-        "PROCID": topology.rank, "LOCALID": topology.local_rank, "NODEID": topology.host,
-        "NTASKS": topology.size, "NPROCS": topology.size, "NTASKS_PER_NODE": topology.local_size,
+        "PROCID": topology.rank,
+        "LOCALID": topology.local_rank,
+        "NODEID": topology.host,
+        "NTASKS": topology.size,
+        "NPROCS": topology.size,
+        "NTASKS_PER_NODE": topology.local_size,
         "CPUS_PER_TASK": max(1, int(job.get("SLURM_CPUS_PER_TASK", "1")) // topology.local_size),
-    }  # fmt: skip
+    }
     return {f"SLURM_{name}": str(number) for name, number in values.items()}

@@ -55,6 +55,11 @@ class PeerFailureNotifier:
                 export_settings(self._environ)
                 point = self._endpoint
                 native.report_init_failure(
-                    point.store, point.rendezvous, point.job_id, bytes.fromhex(point.key),
-                    peer.rank, peer.description, exited=True,
-                )  # fmt: skip
+                    point.store,
+                    point.rendezvous,
+                    point.job_id,
+                    bytes.fromhex(point.key),
+                    peer.rank,
+                    peer.description,
+                    exited=True,
+                )

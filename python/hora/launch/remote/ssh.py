@@ -65,9 +65,12 @@ def _login_error(host: str, ssh: SshOptions) -> str:
     """Tries one login. Returns ssh's error, or "" if another attempt would not help."""
     try:
         login = subprocess.run(
-            [*_login_argv(host, ssh), "true"], stdin=subprocess.DEVNULL, capture_output=True,
-            timeout=ssh.hello_timeout_s, check=False,
-        )  # fmt: skip
+            [*_login_argv(host, ssh), "true"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=ssh.hello_timeout_s,
+            check=False,
+        )
     except subprocess.TimeoutExpired:
         return f"the login timed out after {ssh.hello_timeout_s:g} s"
     except OSError:  # ssh is not installed

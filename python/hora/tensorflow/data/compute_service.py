@@ -141,10 +141,13 @@ def compute_worker_fn(compute_config: TfDataServiceConfig) -> None:
         with port_for_server() as port:
             worker = _service.WorkerServer(
                 _service.WorkerConfig(
-                    dispatcher_address=own, worker_address=f"{local_address()}:%port%", port=port,
-                    heartbeat_interval_ms=1000, dispatcher_timeout_ms=config.timeout * 1000,
+                    dispatcher_address=own,
+                    worker_address=f"{local_address()}:%port%",
+                    port=port,
+                    heartbeat_interval_ms=1000,
+                    dispatcher_timeout_ms=config.timeout * 1000,
                 )
-            )  # fmt: skip
+            )
         registry.put(f"worker {runtime.rank()}")
         registry.wait_for_shutdown()
         worker._stop()

@@ -78,9 +78,14 @@ class ParameterClient:
         timeout_s = get_seconds("HORA_STALL_ABORT_SECONDS", os.environ)
         self._client = _core.ParameterClient(
             [_choose_address(server) for server in addresses],
-            secret.job_id, bytes.fromhex(secret.key), _core.topology().rank,
-            (self.group, sum(present[:rank]), sum(present)), staleness, damp, timeout_s or math.inf,
-        )  # fmt: skip
+            secret.job_id,
+            bytes.fromhex(secret.key),
+            _core.topology().rank,
+            (self.group, sum(present[:rank]), sum(present)),
+            staleness,
+            damp,
+            timeout_s or math.inf,
+        )
         self._reducer = reducer
         self._initial_state = server_state
         self._encoding = encoding

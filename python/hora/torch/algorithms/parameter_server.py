@@ -108,10 +108,15 @@ class ParameterServer(Strategy):
             self._reset_count = reset_count()
             (self._steps,) = self._maximum(self._steps)
             self._client = ParameterClient(
-                server_addresses(self.servers), self.reducer, self._process_set,
-                staleness=self.staleness, damp=self.damp, server_state=self._server_state,
-                encoding=self._encoding, residuals=self._residuals,
-            )  # fmt: skip
+                server_addresses(self.servers),
+                self.reducer,
+                self._process_set,
+                staleness=self.staleness,
+                damp=self.damp,
+                server_state=self._server_state,
+                encoding=self._encoding,
+                residuals=self._residuals,
+            )
         self._client.send_edits()
         self._not_finite = None
         if self.push == "grad":

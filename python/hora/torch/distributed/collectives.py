@@ -399,15 +399,23 @@ def _collective(method: Method) -> Callable[..., Work]:
         return self._dispatch(name, (tensors, opts, *more), named)
 
     def on_lists(
-        self: Collectives, outputs: Any = None, operands: Any = None, opts: Any = None, *more: Any,
+        self: Collectives,
+        outputs: Any = None,
+        operands: Any = None,
+        opts: Any = None,
+        *more: Any,
         **named: Any,
-    ) -> Work:  # fmt: skip
+    ) -> Work:
         return self._dispatch(name, (outputs, operands, opts, *more), named)
 
     def on_tensors(
-        self: Collectives, output: Any = None, operand: Any = None, opts: Any = None, *more: Any,
+        self: Collectives,
+        output: Any = None,
+        operand: Any = None,
+        opts: Any = None,
+        *more: Any,
         **named: Any,
-    ) -> Work:  # fmt: skip
+    ) -> Work:
         return self._dispatch(name, (output, operand, opts, *more), named)
 
     function: Callable[..., Work] = (

@@ -126,9 +126,14 @@ def _warn_unless_finite(tensor: torch.Tensor, operation: str) -> None:
 
 
 def _submit(  # noqa: PLR0917 - the core's signature
-    name: str | None, inputs: Any, outputs: Any, options: Options, grouped: bool = False,
-    will_wait: bool = False, /,
-) -> Any:  # fmt: skip
+    name: str | None,
+    inputs: Any,
+    outputs: Any,
+    options: Options,
+    grouped: bool = False,
+    will_wait: bool = False,
+    /,
+) -> Any:
     tensors = list(inputs) if grouped else [inputs]
     if not all(map(_core.can_read, tensors)):
         return None

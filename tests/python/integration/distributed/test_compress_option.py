@@ -34,9 +34,13 @@ def run_on_two_hosts(script):
     variables["PYTHONPATH"] = ":".join(map(str, filter(None, paths)))
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.cluster", "2x1", script],
-        cwd=Path(__file__).parents[4], env=os.environ | variables,
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        cwd=Path(__file__).parents[4],
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout, done.stderr
 

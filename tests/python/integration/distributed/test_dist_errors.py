@@ -41,8 +41,11 @@ def error_classes(backend):
     result = subprocess.run(
         [forked_python(), _CASES, backend],
         env=os.environ | environ,
-        capture_output=True, text=True, timeout=300, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
     assert result.returncode == 0, result.stderr
     return dict(json.loads(line).popitem() for line in result.stdout.splitlines())
 

@@ -46,8 +46,11 @@ def run(launcher, tmp_path, text, is_forked=False, **environ):
     return subprocess.run(
         [forked_python() if is_forked else python, *command, str(tmp_path / "script.py")],
         env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
 
 
 @pytest.mark.parametrize("launcher", ["torchrun", "horarun"])
@@ -213,9 +216,17 @@ def test_allreduce_across_two_hosts(tmp_path):
     script.write_text(_PREAMBLE + _SUM)
     with Hosts(2, tmp_path, names_resolve=False) as two:
         argv = (
-            *TORCHRUN, "--nnodes", "2", "--nproc-per-node", "1", "--master-port", "29500",
-            "--master-addr", two.address("h1"), "--node-rank",
-        )  # fmt: skip
+            *TORCHRUN,
+            "--nnodes",
+            "2",
+            "--nproc-per-node",
+            "1",
+            "--master-port",
+            "29500",
+            "--master-addr",
+            two.address("h1"),
+            "--node-rank",
+        )
         env = {"OMP_NUM_THREADS": "1"}
         second = two.start("h2", [*argv, "1", str(script)], env)
         try:
@@ -234,7 +245,10 @@ def test_forked_ranks_form_a_group_and_leave_it_when_they_return(tmp_path):
     """The parent has a group of its own, and no rank calls destroy_process_group at its end."""
     done = subprocess.run(
         [sys.executable, _FORKS, str(tmp_path)],
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert done.stdout == "returns 1.0\nexits 1.0\nthread 1.0\nfails peer failed\n", done.stderr
     assert done.returncode == 0, done.stderr

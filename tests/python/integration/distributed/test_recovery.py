@@ -18,9 +18,7 @@ _RANKS = str(Path(__file__).with_name("reconfigure_program.py"))
 @pytest.mark.smoke
 def test_group_reconfigures_without_killed_rank_and_admits_replacement(tmp_path):
     argv = [forked_python(), _RANKS, str(tmp_path / "store")]
-    result = subprocess.run(
-        argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False
-    )  # fmt: skip
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     *lines, codes = result.stdout.splitlines()
     assert codes == "[-9, 0, 0, 0]", result.stdout + result.stderr
 

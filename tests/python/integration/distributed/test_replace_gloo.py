@@ -23,9 +23,13 @@ pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
 
 def run(*argv, **environ):
     return subprocess.run(
-        list(map(str, argv)), env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        list(map(str, argv)),
+        env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
 
 
 @pytest.fixture(scope="module")
@@ -34,9 +38,15 @@ def job(tmp_path_factory):
     folder = tmp_path_factory.mktemp("replace_gloo")
     program = Path(__file__).parents[2] / "support" / "gloo_program.py"
     done = run(
-        *HORARUN, "-np", "3", "--replace-gloo", sys.executable, program, folder,
+        *HORARUN,
+        "-np",
+        "3",
+        "--replace-gloo",
+        sys.executable,
+        program,
+        folder,
         GLOO_SOCKET_IFNAME="lo",
-    )  # fmt: skip
+    )
     assert done.returncode == 0, done.stderr
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(3)], done.stderr
 
@@ -80,9 +90,14 @@ def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
     for observed in job[0][:2]:
         assert observed["mixed"].pop("names")[:2] == ["cpu:gloo,cuda:stand_in"] * 2
         assert observed["mixed"] == {
-            "implementation": "hora", "sum": 3, "devices": ["cpu", "cuda"], "is_registered": True,
-            "has_stand_in": True, "pg_options": "for the stand-in", "stand_in_collectives": 0,
-        }  # fmt: skip
+            "implementation": "hora",
+            "sum": 3,
+            "devices": ["cpu", "cuda"],
+            "is_registered": True,
+            "has_stand_in": True,
+            "pg_options": "for the stand-in",
+            "stand_in_collectives": 0,
+        }
     assert "mixed" not in job[0][2]
 
 
@@ -162,9 +177,13 @@ _ON_TWO_HOSTS = str(Path(__file__).with_name("data_planes_program.py"))
 def on_two_hosts(two):
     """The output lines and the log of rank 0. Ranks 0 and 2 share a host."""
     environ = {
-        "HORA_REPLACE_GLOO": "1", "MASTER_ADDR": two.address("h1"), "MASTER_PORT": "29500",
-        "WORLD_SIZE": "3", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1",
-    }  # fmt: skip
+        "HORA_REPLACE_GLOO": "1",
+        "MASTER_ADDR": two.address("h1"),
+        "MASTER_PORT": "29500",
+        "WORLD_SIZE": "3",
+        "GLOO_SOCKET_IFNAME": "eth0",
+        "OMP_NUM_THREADS": "1",
+    }
     ranks = [
         two.start(host, [forked_python(), _ON_TWO_HOSTS], environ | {"RANK": str(rank)})
         for rank, host in enumerate(("h1", "h2", "h1"))

@@ -23,8 +23,11 @@ def run(tmp_path: Path, main: str, exit_codes: list[int], backend: str = "hora")
     done = subprocess.run(
         [forked_python(), str(script)],
         env=os.environ | {"OMP_NUM_THREADS": "1", "HORA_REPLACE_GLOO": str(int(backend == "gloo"))},
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert done.stdout.strip() == str(exit_codes), done.stderr
 
 

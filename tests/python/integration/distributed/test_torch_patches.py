@@ -31,9 +31,14 @@ def autoload():
 
 def run(*argv, cwd=None, **environ):
     done = subprocess.run(
-        list(map(str, argv)), cwd=cwd, capture_output=True, text=True, timeout=300, check=False,
+        list(map(str, argv)),
+        cwd=cwd,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
         env=os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | environ,
-    )  # fmt: skip
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done
 

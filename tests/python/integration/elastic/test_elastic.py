@@ -24,8 +24,11 @@ def horarun(*argv: str, python: str = sys.executable) -> tuple[int, str, str]:
     result = subprocess.run(
         [python, "-m", "hora.launch", "--no-prefix", *argv],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     return result.returncode, result.stdout, result.stderr
 
 

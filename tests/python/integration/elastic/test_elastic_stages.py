@@ -230,9 +230,20 @@ def test_stages_survive_the_loss_of_a_rank_and_of_a_host(two, tmp_path):
     script.write_text("#!/bin/sh\necho h1:1; echo h2:1\n")
     script.chmod(0o755)
     line = two.horarun(
-        "--no-prefix", "--host-discovery-script", str(script), "--min-np", "2", "--spares", "0",
-        "--network-interfaces", "eth0", sys.executable, "-c", ON_HOSTS, str(tmp_path),
-    )  # fmt: skip
+        "--no-prefix",
+        "--host-discovery-script",
+        str(script),
+        "--min-np",
+        "2",
+        "--spares",
+        "0",
+        "--network-interfaces",
+        "eth0",
+        sys.executable,
+        "-c",
+        ON_HOSTS,
+        str(tmp_path),
+    )
     code, out, err = two.run("h1", line)
     assert (code, out.splitlines()) == (0, ["[(10, 6), (20, 12), (30, 18)]"] * 2), err
     assert (tmp_path / "3").exists()

@@ -36,11 +36,13 @@ def run(folder, script: str, *options: str, killed: tuple[str, ...], has_spares=
     for point in killed:
         (folder / point).touch()
     result = subprocess.run(
-        [python, "-m", "hora.launch", "--no-prefix", *options,
-         sys.executable, script, str(folder)],
+        [python, "-m", "hora.launch", "--no-prefix", *options, sys.executable, script, str(folder)],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
-        capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert result.returncode == 0, result.stderr
     assert result.stderr.count("was killed by SIGKILL") == len(killed), result.stderr
     return result.stdout.splitlines()

@@ -49,8 +49,9 @@ def test_survivors_wait_for_the_restarted_rank():
             return subprocess.Popen(
                 [forked_python(), "-c", RANK],
                 env={**os.environ, **topology, **rendezvous, "OMP_NUM_THREADS": "1"},
-                stdout=subprocess.PIPE, text=True,
-            )  # fmt: skip
+                stdout=subprocess.PIPE,
+                text=True,
+            )
 
         ranks = [start(0), start(1)]
         try:

@@ -61,8 +61,12 @@ def horarun(folder: Path, spares: int, *argv: str) -> tuple[int, str, str]:
     done = subprocess.run(
         [sys.executable, "-m", "hora.launch", "--no-prefix", "-np", "1", *options, *argv],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
-        input="typed", capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        input="typed",
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     return done.returncode, done.stdout, done.stderr
 
 

@@ -48,9 +48,15 @@ def run(tmp_path):
 
     def run(command, status=0):
         done = subprocess.run(
-            ["bash", "-ec", f"{functions}; {command}"], cwd=tmp_path, env=env, text=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=100, check=False,
-        )  # fmt: skip
+            ["bash", "-ec", f"{functions}; {command}"],
+            cwd=tmp_path,
+            env=env,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=100,
+            check=False,
+        )
         assert done.returncode == status, f"{command}\n{done.stdout}"
         return done.stdout
 

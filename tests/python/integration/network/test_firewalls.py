@@ -95,12 +95,13 @@ def firewalled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with Hosts(4, tmp_path_factory.mktemp("firewalled")) as hosts:
         hosts.stop_sshd("h3")
         shell(
-            hosts, "h3",
+            hosts,
+            "h3",
             "ip link delete eth0\n"
             f"ip link add eth0 type veth peer name inside netns {hosts.namespace('h4')}\n"
             f"ip address add {PRIVATE}/24 dev eth0; ip link set eth0 up\n"
             "ip route add default via 192.168.7.1",
-        )  # fmt: skip
+        )
         shell(hosts, "h4", _GATEWAY)
         hosts.start_sshd("h3", PRIVATE)
         for name in ("h1", "h2", "h3"):

@@ -238,8 +238,11 @@ def fail_to_start(two: Hosts, start: Start, folder: Path, *settings: str) -> dic
     job = start(BARE + START, str(folder), *settings, options=("--grace-period", "0.5"))
     out, err = job.communicate(timeout=DEADLINE_S)
     assert job.returncode == 3, out + err
-    found = {rank: (folder / f"error.{rank}").read_text().partition(" ")
-             for rank in range(RANKS) if (folder / f"error.{rank}").exists()}  # fmt: skip
+    found = {
+        rank: (folder / f"error.{rank}").read_text().partition(" ")
+        for rank in range(RANKS)
+        if (folder / f"error.{rank}").exists()
+    }
     assert found, out + err
     print({rank: message for rank, (_, _, message) in found.items()})
     for rank, (seconds, _, message) in found.items():
@@ -320,10 +323,20 @@ def test_node_warns_while_it_waits_for_node_0(two, tmp_path):
     secret.write_text("7b" * 32 + "\n")
     secret.chmod(0o600)
     argv = two.horarun(
-        "--nproc-per-node=1", "--nnodes=2", "--node-rank=1", "--master-addr=10.77.0.1",
-        "--master-port=29502", "--secret-file", str(secret), "-x", "HORA_START_TIMEOUT_SECONDS=4",
-        "--", sys.executable, "-c", BARE + "hvd.init()",
-    )  # fmt: skip
+        "--nproc-per-node=1",
+        "--nnodes=2",
+        "--node-rank=1",
+        "--master-addr=10.77.0.1",
+        "--master-port=29502",
+        "--secret-file",
+        str(secret),
+        "-x",
+        "HORA_START_TIMEOUT_SECONDS=4",
+        "--",
+        sys.executable,
+        "-c",
+        BARE + "hvd.init()",
+    )
     code, _, err = two.run("h2", argv)
     assert code != 0
     lines = [
@@ -369,9 +382,16 @@ def test_duplicate_rank_is_rejected(two, tmp_path):
     secret.write_text("7b" * 32 + "\n")
     secret.chmod(0o600)
     argv = two.horarun(
-        "--nproc_per_node=1", "--nnodes=3", "--master_addr", "h1", "--master_port=29501",
-        "--secret-file", str(secret), "--grace-period", "1",
-    )  # fmt: skip
+        "--nproc_per_node=1",
+        "--nnodes=3",
+        "--master_addr",
+        "h1",
+        "--master_port=29501",
+        "--secret-file",
+        str(secret),
+        "--grace-period",
+        "1",
+    )
     program = ("--", sys.executable, "-c", BARE + START, str(tmp_path))
     start_time = time.monotonic()
     jobs = [

@@ -254,12 +254,27 @@ def test_job_succeeds_or_reports_the_error(tmp_path, case):
     subprocess.run(["cp", "--recursive", "--symbolic-link", package, tmp_path / "hora"], check=True)
     result = subprocess.run(
         [
-            *job.wrapper, sys.executable, "-m", "hora.launch", "-np", str(job.ranks), *job.options,
-            "--", sys.executable, *job.python, "-c", BARE + job.text,
+            *job.wrapper,
+            sys.executable,
+            "-m",
+            "hora.launch",
+            "-np",
+            str(job.ranks),
+            *job.options,
+            "--",
+            sys.executable,
+            *job.python,
+            "-c",
+            BARE + job.text,
         ],
-        cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(tmp_path)}, text=True, check=False,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=DEADLINE_S,
-    )  # fmt: skip
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        text=True,
+        check=False,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        timeout=DEADLINE_S,
+    )
     assert result.returncode == job.code, result.stdout
     if job.code:
         assert re.search(job.error_pattern, result.stdout), result.stdout

@@ -67,8 +67,11 @@ def run_on_ranks(ranks, script, **environ):
     result = subprocess.run(
         [forked_python(), "-m", "hora.launch", "-np", str(ranks), sys.executable, "-c", script],
         env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
-        capture_output=True, text=True, timeout=300, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
     assert result.returncode == 0, result.stdout + result.stderr
 
 

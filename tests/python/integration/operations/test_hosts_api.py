@@ -28,9 +28,17 @@ def test_the_whole_api_over_hosts(tmp_path):
         argv = ("-H", "h1:2,h2:2", "-x", "OMP_NUM_THREADS=1", "--output-dir", str(tmp_path / "out"))
         # 16-bit sums differ, because each host's sum is rounded before the hosts are combined.
         program = (
-            forked_python(), "-m", "pytest", "-q", "-p", "no:cacheprovider",
-            "-m", "(depends_on_size or depends_on_backend) and not once",
-            "-k", "not 16_bit_sums", *files,
-        )  # fmt: skip
+            forked_python(),
+            "-m",
+            "pytest",
+            "-q",
+            "-p",
+            "no:cacheprovider",
+            "-m",
+            "(depends_on_size or depends_on_backend) and not once",
+            "-k",
+            "not 16_bit_sums",
+            *files,
+        )
         code, out, err = network.run("h1", network.horarun(*argv, "--", *program), DEADLINE_S)
     assert code == 0, out[-4000:] + err[-4000:]

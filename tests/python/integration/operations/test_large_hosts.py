@@ -81,8 +81,12 @@ def horarun(
         [*wrapper, sys.executable, "-m", "hora.launch", *options, sys.executable, *program],
         env={name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"},
         preexec_fn=lambda: os.sched_setaffinity(0, PAIR),
-        cwd=cwd, capture_output=True, text=True, timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        cwd=cwd,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return sorted(done.stdout.splitlines())
 

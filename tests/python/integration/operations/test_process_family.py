@@ -20,11 +20,22 @@ def start(script: Path | str, ranks: int, **environ: str) -> subprocess.Popen[st
     argv = [script] if isinstance(script, Path) else ["-c", script]
     return subprocess.Popen(
         [
-            sys.executable, "-m", "hora.launch", "-np", str(ranks), "--grace-period", "0.2", "--",
-            sys.executable, *argv,
+            sys.executable,
+            "-m",
+            "hora.launch",
+            "-np",
+            str(ranks),
+            "--grace-period",
+            "0.2",
+            "--",
+            sys.executable,
+            *argv,
         ],
-        text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=os.environ | environ,
-    )  # fmt: skip
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        env=os.environ | environ,
+    )
 
 
 def run(script: Path | str, ranks: int = 2) -> tuple[int, str]:

@@ -77,9 +77,12 @@ def test_call_survives_ctrl_z(tmp_path, imports, ranks, option, before, call):
     script = LATE_CALL.format(folder=folder, before=before.format(folder=folder), call=call)
     job = start(imports + script, ranks, *((option, str(TIMEOUT_S)) if option else ()))
     suspend_until_after_the_timeout(
-        job, tmp_path, ranks,
-        lambda: job.send_signal(signal.SIGTSTP), lambda: job.send_signal(signal.SIGCONT),
-    )  # fmt: skip
+        job,
+        tmp_path,
+        ranks,
+        lambda: job.send_signal(signal.SIGTSTP),
+        lambda: job.send_signal(signal.SIGCONT),
+    )
 
 
 def test_init_survives_the_suspension_of_all_hosts(tmp_path):

@@ -17,10 +17,16 @@ COMMANDS = manual.commands("")
 
 def run(argv, folder, env):
     done = subprocess.run(
-        argv, cwd=folder, env={**os.environ, **env}, stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=DEADLINE_S,
+        argv,
+        cwd=folder,
+        env={**os.environ, **env},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=DEADLINE_S,
         check=False,
-    )  # fmt: skip
+    )
     assert done.returncode == 0, f"{argv}\n{done.stdout}"
     return done.stdout
 

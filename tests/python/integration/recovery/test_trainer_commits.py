@@ -22,8 +22,12 @@ def run_job(python: str, *argv: str, **environ: str) -> tuple[list[tuple[int, in
     options = "--max-restarts", "2", "--commit-steps", "1", "--spares", "0"
     done = subprocess.run(
         [python, "-m", "hora.launch", *options, *argv],
-        env=os.environ | environ, capture_output=True, text=True, timeout=110, check=False,
-    )  # fmt: skip
+        env=os.environ | environ,
+        capture_output=True,
+        text=True,
+        timeout=110,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     found = re.findall(r"attempt (\d) fold (\d) from (\d) weight (\d+)", done.stdout)
     return [tuple(map(int, row[1:])) for row in found if row[0] == found[-1][0]], done.stderr

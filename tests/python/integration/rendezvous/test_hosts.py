@@ -138,9 +138,14 @@ def test_one_launcher_per_host(two, tmp_path):
     secret.write_text("5a" * 32 + "\n")
     secret.chmod(0o600)
     common = (
-        "--nproc_per_node=2", "--nnodes=2", "--master_addr", "h1", "--master_port=29501",
-        "--secret-file", str(secret),
-    )  # fmt: skip
+        "--nproc_per_node=2",
+        "--nnodes=2",
+        "--master_addr",
+        "h1",
+        "--master_port=29501",
+        "--secret-file",
+        str(secret),
+    )
     jobs = [
         two.start(name, two.horarun(*common, f"--node_rank={node}", *python(REPORT_WITHOUT_STORE)))
         for node, name in enumerate(two.names)

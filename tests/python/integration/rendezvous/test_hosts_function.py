@@ -37,9 +37,10 @@ def test_function_and_results_are_transferred(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     own = str(tmp_path / "own")
     env = {
-        "TMPDIR": own, "HORA_RENDEZVOUS_DIR": f"{own}/jobs",
+        "TMPDIR": own,
+        "HORA_RENDEZVOUS_DIR": f"{own}/jobs",
         "PATH": f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}",
-    }  # fmt: skip
+    }
     with Hosts(2, tmp_path) as network:
         shutil.copy(network.ssh_script(), tmp_path / "bin" / "ssh")
         argv = [*PRIVATE_TMPDIR, sys.executable, str(tmp_path / "program.py")]

@@ -27,8 +27,11 @@ pytestmark = pytest.mark.cpu_bound
 DEADLINE_S = 100
 HORARUN = (sys.executable, "-m", "hora.launch")
 VARIABLES = (
-    *expected_variables(0, ["h1"], horovod=True), "HOROVOD_HOSTNAME", "MASTER_ADDR", "MASTER_PORT",
-)  # fmt: skip
+    *expected_variables(0, ["h1"], horovod=True),
+    "HOROVOD_HOSTNAME",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+)
 
 # --- programs ------------------------------------------------------------------------------------
 

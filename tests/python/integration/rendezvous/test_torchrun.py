@@ -63,9 +63,13 @@ def test_second_elastic_launch_is_independent_of_the_first():
     """The second job must not see the first job's init error."""
     argv = [sys.executable, "-c", _TWICE, _OF_TWO]
     done = subprocess.run(
-        argv, env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
-        timeout=DEADLINE_S, check=False,
-    )  # fmt: skip
+        argv,
+        env={**os.environ, "OMP_NUM_THREADS": "1"},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     out = sorted(done.stdout.splitlines())
     assert out == ["0 of 2", "1 of 2", "ChildFailedError"], done.stderr
 

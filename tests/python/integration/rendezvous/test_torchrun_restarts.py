@@ -29,11 +29,26 @@ if not os.path.exists(marker):
 def test_ranks_rendezvous_again_after_a_restart(two, tmp_path):
     """Only the failed host counts a restart, and the first group's store still exists."""
     argv = (
-        *TORCHRUN, "--nnodes", "2", "--nproc-per-node", "1", "--max-restarts", "1",
-        "--rdzv-backend", "c10d", "--rdzv-id", "job", "--monitor-interval", "0.1",
-        "--rdzv-endpoint", f"{two.address('h1')}:29505",
-        sys.executable, "-c", _RESTARTED, str(tmp_path),
-    )  # fmt: skip
+        *TORCHRUN,
+        "--nnodes",
+        "2",
+        "--nproc-per-node",
+        "1",
+        "--max-restarts",
+        "1",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-id",
+        "job",
+        "--monitor-interval",
+        "0.1",
+        "--rdzv-endpoint",
+        f"{two.address('h1')}:29505",
+        sys.executable,
+        "-c",
+        _RESTARTED,
+        str(tmp_path),
+    )
     jobs = [two.start(host, argv, {"OMP_NUM_THREADS": "1"}) for host in ("h1", "h2")]
     try:
         outputs = [job.communicate(timeout=DEADLINE_S) for job in jobs]
@@ -60,10 +75,25 @@ if hvd.size() == 2:
 def test_restart_with_a_different_world_size(two):
     def start(host, ranks):
         argv = (
-            *TORCHRUN, "--nnodes", "1:2", "--nproc-per-node", ranks, "--monitor-interval", "0.1",
-            "--rdzv-backend", "c10d", "--rdzv-id", "job", "--rdzv-conf", "last_call_timeout=1",
-            "--rdzv-endpoint", f"{two.address('h1')}:29507", sys.executable, "-c", _GROWS,
-        )  # fmt: skip
+            *TORCHRUN,
+            "--nnodes",
+            "1:2",
+            "--nproc-per-node",
+            ranks,
+            "--monitor-interval",
+            "0.1",
+            "--rdzv-backend",
+            "c10d",
+            "--rdzv-id",
+            "job",
+            "--rdzv-conf",
+            "last_call_timeout=1",
+            "--rdzv-endpoint",
+            f"{two.address('h1')}:29507",
+            sys.executable,
+            "-c",
+            _GROWS,
+        )
         # Otherwise torchrun never gives the store's address to a node that joins later.
         return two.start(host, argv, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
 
@@ -99,11 +129,26 @@ os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}\\n".encode())
 def test_init_error_does_not_affect_the_restart(two, tmp_path):
     """The error of the first attempt stays in the store that torchrun keeps."""
     argv = (
-        *TORCHRUN, "--nnodes", "2", "--nproc-per-node", "1", "--max-restarts", "3",
-        "--rdzv-backend", "c10d", "--rdzv-id", "job", "--monitor-interval", "0.1",
-        "--rdzv-endpoint", f"{two.address('h1')}:29506",
-        sys.executable, "-c", _FAILS_FIRST, str(tmp_path),
-    )  # fmt: skip
+        *TORCHRUN,
+        "--nnodes",
+        "2",
+        "--nproc-per-node",
+        "1",
+        "--max-restarts",
+        "3",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-id",
+        "job",
+        "--monitor-interval",
+        "0.1",
+        "--rdzv-endpoint",
+        f"{two.address('h1')}:29506",
+        sys.executable,
+        "-c",
+        _FAILS_FIRST,
+        str(tmp_path),
+    )
     jobs = [two.start(host, argv, {"OMP_NUM_THREADS": "1"}) for host in ("h1", "h2")]
     try:
         outputs = [job.communicate(timeout=DEADLINE_S) for job in jobs]

@@ -143,9 +143,13 @@ class BasicStore(dist.Store):
 def test_custom_store_needs_only_the_basic_methods():
     store = BasicStore(store_named("basic"))
     options = SimpleNamespace(
-        group_rank=dist.get_rank(), group_size=dist.get_world_size(), global_ranks_in_group=[],
-        group_id="basic", store=dist.PrefixStore("0/", store), timeout=TIMEOUT,
-    )  # fmt: skip
+        group_rank=dist.get_rank(),
+        group_size=dist.get_world_size(),
+        global_ranks_in_group=[],
+        group_id="basic",
+        store=dist.PrefixStore("0/", store),
+        timeout=TIMEOUT,
+    )
     for _ in range(2):  # the second group finds the keys of the first
         group = join(options)
         assert count_ranks(group) == group.size()

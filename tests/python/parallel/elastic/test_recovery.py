@@ -71,9 +71,16 @@ class Training:
         self.average = [torch.zeros(2)]
         self.noise = np.random.default_rng(0)
         self.state = hvd.elastic.TorchState(
-            self.model, self.optimizer, scaler=self.scaler, sampler=self.sampler, noise=self.noise,
-            average=self.average, losses=deque(maxlen=3), passes=np.int64(0), epoch=0,
-        )  # fmt: skip
+            self.model,
+            self.optimizer,
+            scaler=self.scaler,
+            sampler=self.sampler,
+            noise=self.noise,
+            average=self.average,
+            losses=deque(maxlen=3),
+            passes=np.int64(0),
+            epoch=0,
+        )
         if directory is not None:
             self.state.keep_in(directory, every=1)
 

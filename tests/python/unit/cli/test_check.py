@@ -40,9 +40,13 @@ def test_json_report_has_stable_keys(fake_probes, monkeypatch, capsys):
         "memlock",
     }  # fmt: skip
     assert set(document["built"]) == {
-        "core", "torch_operators", "plugin_gloo", "plugin_mpi_ompi", "plugin_mpi_mpich",
+        "core",
+        "torch_operators",
+        "plugin_gloo",
+        "plugin_mpi_ompi",
+        "plugin_mpi_mpich",
         "plugin_cuda",
-    }  # fmt: skip
+    }
     assert {"gpu_driver", "gpus", "torch_cuda", "nccl", "gpu_backend"} <= set(document["gpus"])
     assert set(document["settings"]["HORA_CACHE_CAPACITY"]) == {"part", "state", "detail", "advice"}
     for section in sections:
@@ -151,9 +155,9 @@ def test_backend_without_its_plugin_is_reported(tmp_path, monkeypatch, backend, 
 
 
 def test_misspelled_variable_gets_a_suggestion():
-    found = setting_findings({
-        "HORA_BACKND": "gloo", "HORA_STALL_ABORT_SECONDS": "0", "HORA_WINDOW_BYTES": "8192"
-    })  # fmt: skip
+    found = setting_findings(
+        {"HORA_BACKND": "gloo", "HORA_STALL_ABORT_SECONDS": "0", "HORA_WINDOW_BYTES": "8192"}
+    )
     assert [finding.state for finding in found] == ["warning", "ok", "ok"]
     assert "did you mean HORA_BACKEND?" in found[0].detail
 
@@ -219,7 +223,8 @@ def test_core_import_error_gets_matching_advice(monkeypatch, message, advice):
 def test_no_advice_installs_a_package_that_is_not_published():
     package = Path(hora.__file__).parent
     found = [
-        path for path in package.rglob("*.py")
+        path
+        for path in package.rglob("*.py")
         if re.search(r"pip install [^\n]*\bhora\b", path.read_text())
-    ]  # fmt: skip
+    ]
     assert not found

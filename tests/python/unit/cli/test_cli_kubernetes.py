@@ -119,9 +119,18 @@ def test_mpijob_gets_its_hosts_from_the_operator(capsys, options, hosts):
     (job,) = manifests(capsys, *argv, "--user", "0")
     launcher = job["spec"]["mpiReplicaSpecs"]["Launcher"]["template"]["spec"]["containers"][0]
     assert launcher["command"] == [
-        "horarun", "-np", "6", *hosts.split(), "--wait-for-hosts", "600",
-        "--ssh-option", "StrictHostKeyChecking=accept-new", "-x", "A", *COMMAND[1:],
-    ]  # fmt: skip
+        "horarun",
+        "-np",
+        "6",
+        *hosts.split(),
+        "--wait-for-hosts",
+        "600",
+        "--ssh-option",
+        "StrictHostKeyChecking=accept-new",
+        "-x",
+        "A",
+        *COMMAND[1:],
+    ]
 
 
 def test_example_matches_the_output_of_its_command(capsys):
@@ -212,9 +221,12 @@ def test_pods_are_restricted_unless_the_user_is_root(capsys, kind):
     options = ("-np", "2", "--kind", kind, "--volume", "runs=/runs")
     for template in pod_templates(manifests(capsys, *options, "--user", "7")[-1]):
         assert template["spec"]["securityContext"] == {
-            "runAsNonRoot": True, "runAsUser": 7, "seccompProfile": {"type": "RuntimeDefault"},
-            "fsGroup": 7, "fsGroupChangePolicy": "OnRootMismatch",
-        }  # fmt: skip
+            "runAsNonRoot": True,
+            "runAsUser": 7,
+            "seccompProfile": {"type": "RuntimeDefault"},
+            "fsGroup": 7,
+            "fsGroupChangePolicy": "OnRootMismatch",
+        }
         security = template["spec"]["containers"][0]["securityContext"]
         assert security["allowPrivilegeEscalation"] is False
         assert security["capabilities"]["drop"] == ["ALL"]
@@ -250,9 +262,13 @@ def test_kubectl_reads_arguments_as_text(capsys):
     assert main(["kubernetes", "-np", "2", "--image", "x", "--name", "y", "--", *TEXTS]) == 0
     job = capsys.readouterr().out.split("---\n")[-1]
     printed = subprocess.run(
-        ["kubectl", "set", "env", "--local", "-f", "-", "A=1", "-o", "json"], input=job, text=True,
-        env=os.environ | {"KUBECONFIG": os.devnull}, stdout=subprocess.PIPE, check=True,
-    ).stdout  # fmt: skip
+        ["kubectl", "set", "env", "--local", "-f", "-", "A=1", "-o", "json"],
+        input=job,
+        text=True,
+        env=os.environ | {"KUBECONFIG": os.devnull},
+        stdout=subprocess.PIPE,
+        check=True,
+    ).stdout
     assert json.loads(printed)["spec"]["template"]["spec"]["containers"][0]["command"] == TEXTS
 
 

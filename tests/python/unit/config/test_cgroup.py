@@ -21,23 +21,29 @@ def test_no_cgroup_gives_no_limit(tmp_path):
 
 
 def test_lowest_limit_applies(tmp_path):
-    write(tmp_path, {
-        "proc/self/cgroup": "0::/job/rank\n",
-        "sys/fs/cgroup/job/memory.max": "5000\n",
-        "sys/fs/cgroup/job/rank/memory.max": "max\n",
-        "sys/fs/cgroup/job/rank/cpu.max": "150000 100000\n",
-    })  # fmt: skip
+    write(
+        tmp_path,
+        {
+            "proc/self/cgroup": "0::/job/rank\n",
+            "sys/fs/cgroup/job/memory.max": "5000\n",
+            "sys/fs/cgroup/job/rank/memory.max": "max\n",
+            "sys/fs/cgroup/job/rank/cpu.max": "150000 100000\n",
+        },
+    )
     assert (memory_limit(tmp_path), core_limit(tmp_path)) == (5000, 1.5)
 
 
 def test_cgroup_v1_limits_are_read(tmp_path):
-    write(tmp_path, {
-        "proc/self/cgroup": "5:cpu,cpuacct:/docker/1\n4:memory:/docker/1\n",
-        "sys/fs/cgroup/memory/memory.limit_in_bytes": "7000\n",  # The container's group.
-        "sys/fs/cgroup/cpu/docker/1/cpu.cfs_quota_us": "200000\n",
-        "sys/fs/cgroup/cpu/docker/1/cpu.cfs_period_us": "100000\n",
-        "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "-1\n",
-    })  # fmt: skip
+    write(
+        tmp_path,
+        {
+            "proc/self/cgroup": "5:cpu,cpuacct:/docker/1\n4:memory:/docker/1\n",
+            "sys/fs/cgroup/memory/memory.limit_in_bytes": "7000\n",  # The container's group.
+            "sys/fs/cgroup/cpu/docker/1/cpu.cfs_quota_us": "200000\n",
+            "sys/fs/cgroup/cpu/docker/1/cpu.cfs_period_us": "100000\n",
+            "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "-1\n",
+        },
+    )
     assert (memory_limit(tmp_path), core_limit(tmp_path)) == (7000, 2.0)
 
 
@@ -58,10 +64,13 @@ def test_limits_are_unknown_without_the_engine(tmp_path, monkeypatch):
 def test_available_memory_is_the_least_of_the_host_and_its_groups(tmp_path):
     write(tmp_path, {"proc/meminfo": "MemTotal: 90 kB\nMemAvailable: 8 kB\n"})
     assert available_memory(tmp_path) == 8192
-    write(tmp_path, {
-        "proc/self/cgroup": "0::/job\n",
-        "sys/fs/cgroup/job/memory.max": "5000\n",
-        "sys/fs/cgroup/job/memory.current": "4000\n",
-        "sys/fs/cgroup/job/memory.stat": "anon 3700\nactive_file 100\ninactive_file 200\n",
-    })  # fmt: skip
+    write(
+        tmp_path,
+        {
+            "proc/self/cgroup": "0::/job\n",
+            "sys/fs/cgroup/job/memory.max": "5000\n",
+            "sys/fs/cgroup/job/memory.current": "4000\n",
+            "sys/fs/cgroup/job/memory.stat": "anon 3700\nactive_file 100\ninactive_file 200\n",
+        },
+    )
     assert available_memory(tmp_path) == 1300

@@ -130,10 +130,14 @@ def test_values_are_normalized():
     }  # fmt: skip
     normalize_env(environ)
     assert environ == {
-        "HORA_AUTOTUNE": "1", "HORA_LOG_LEVEL": "info", "HORA_TREE_FAN_OUT": "5",
-        "HORA_CACHE_CAPACITY": "many", "OTHER": " yes ", "HORA_NCCL_ALONE": "0",
+        "HORA_AUTOTUNE": "1",
+        "HORA_LOG_LEVEL": "info",
+        "HORA_TREE_FAN_OUT": "5",
+        "HORA_CACHE_CAPACITY": "many",
+        "OTHER": " yes ",
+        "HORA_NCCL_ALONE": "0",
         "HORA_TIMELINE": str(Path.home() / "trace.json"),
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.parametrize("former", [{}, {"HORA_NCCL_ALONE": "no"}, {"HORA_NCCL_ALONE": ""}])

@@ -65,8 +65,11 @@ def test_sparse_and_missing_gradients_are_submitted_in_the_same_step(engine, hvd
     assert engine.calls == []
     optimizer.step()
     assert sorted(len(c.input) if isinstance(c.input, list) else 0 for c in engine.calls) == [
-        0, 0, 0, 3,  # the table's indices, values and shape
-    ]  # fmt: skip
+        0,
+        0,
+        0,
+        3,  # the table's indices, values and shape
+    ]
     assert unused.grad is not None
 
 

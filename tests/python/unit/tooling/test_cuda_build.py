@@ -41,8 +41,12 @@ def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str,
     }
     done = subprocess.run(
         ["cmake", "-S", ".", "-B", "build", f"-DCMAKE_IGNORE_PATH={hidden}", *options],
-        cwd=tmp_path, env=environ, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        cwd=tmp_path,
+        env=environ,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     left_out = tmp_path / "build/left_out.txt"
     output = left_out.read_text() if left_out.exists() else ""
     return done.returncode, " ".join((done.stdout + done.stderr).split()), output

@@ -19,9 +19,13 @@ def bash(script: str, **environ: str) -> tuple[int, str]:
     """Runs a script and returns its exit status and its combined stdout and stderr."""
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", script],
-        cwd=ROOT, env={**os.environ, **environ}, text=True, check=False,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-    )  # fmt: skip
+        cwd=ROOT,
+        env={**os.environ, **environ},
+        text=True,
+        check=False,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
     return done.returncode, done.stdout.strip()
 
 
@@ -64,9 +68,11 @@ def choose_python(tmp_path):
             (tools / tool).symlink_to(f"/usr/bin/{tool}")
         path = ":".join([*folders, str(tmp_path / "smi"), str(tools)])
         code, text = bash(
-            CHOOSE, PATH=path, HORA_PYTHON=named and str(tmp_path / named / "python3"),
+            CHOOSE,
+            PATH=path,
+            HORA_PYTHON=named and str(tmp_path / named / "python3"),
             VENV=str(tmp_path / "venv"),
-        )  # fmt: skip
+        )
         return code, text.replace(str(tmp_path), "")
 
     return choose
@@ -130,8 +136,9 @@ def test_describe_python_reports_pytorch_and_missing_modules():
 @pytest.mark.extended
 def test_without_a_gpu_nothing_is_built_or_measured():
     assert bash("tools/run_gpu_benchmarks.sh", HORA_PYTHON=sys.executable) == (
-        0, "bench-gpu: skipped: PyTorch found no usable GPU",
-    )  # fmt: skip
+        0,
+        "bench-gpu: skipped: PyTorch found no usable GPU",
+    )
 
 
 def test_the_steps_are_listed_without_running_any():

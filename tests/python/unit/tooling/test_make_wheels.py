@@ -24,9 +24,13 @@ def find_pythons(tmp_path):
             program.chmod(0o755)
         done = subprocess.run(
             ["/bin/bash", "-c", f". tools/make_wheels.sh; find_pythons {' '.join(names)}"],
-            cwd=ROOT, env={"PATH": str(tmp_path / "bin"), "PYENV_ROOT": str(tmp_path)},
-            text=True, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        )  # fmt: skip
+            cwd=ROOT,
+            env={"PATH": str(tmp_path / "bin"), "PYENV_ROOT": str(tmp_path)},
+            text=True,
+            check=False,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
         return done.returncode, done.stdout.replace(f"{tmp_path}/", "").splitlines()
 
     return find

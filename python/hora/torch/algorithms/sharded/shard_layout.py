@@ -85,9 +85,15 @@ class ShardLayout:
     """
 
     def __init__(
-        self, host: HostGroup, parameters: list[torch.Tensor], *, splits: bool, reduces: bool,
-        is_fused: bool, keeps_identity: bool,
-    ) -> None:  # fmt: skip
+        self,
+        host: HostGroup,
+        parameters: list[torch.Tensor],
+        *,
+        splits: bool,
+        reduces: bool,
+        is_fused: bool,
+        keeps_identity: bool,
+    ) -> None:
         """With ``keeps_identity``, the optimizer gets the parameters themselves, not stand-ins."""
         self.host = host
         self.parameters = parameters
