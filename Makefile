@@ -177,9 +177,9 @@ test-differential: PROGRAMS := 10000
 test-differential: HOST_PROGRAMS := 2000
 test-differential: $(INSTALL) ## Compare random torch.distributed programs with Gloo (PROGRAMS=10000; as root, HOST_PROGRAMS=2000 on 3 hosts)
 	for ranks in 2 3; do OMP_NUM_THREADS=1 $(BIN)/horarun -np $$ranks $(BIN)/python \
-	  tests/python/support/random_programs.py --count $(PROGRAMS); done
+	  tests/python/support/distributed/random_programs.py --count $(PROGRAMS); done
 	for layout in 2+1+1 3x1; do $(BIN)/python -m benchmarks.cluster --optional $$layout \
-	  tests/python/support/random_programs.py --count $(HOST_PROGRAMS); done
+	  tests/python/support/distributed/random_programs.py --count $(HOST_PROGRAMS); done
 
 test-simulations: SIM_SEEDS := 5000
 test-simulations: $(INSTALL) ## Run the deterministic simulations with more seeds and with planted bugs (SIM_SEEDS=5000)

@@ -86,7 +86,7 @@ build_wheel() {
 }
 
 allreduce_script='
-import bare as hvd
+from support.jobs import bare as hvd
 hvd.init()
 assert hvd.allreduce_(hvd.ones(1000), "ones").tolist() == [2.0] * 1000
 if hvd.rank() == 0:
@@ -133,7 +133,7 @@ try_wheel() {
   else
     install "$environment" --only-binary :all: "${requirements[@]}"
     install "$environment" --no-deps "$3"
-    PATH=$PWD/$environment/bin PYTHONPATH=tests/python/support horarun -np 2 python -c "$allreduce_script"
+    PATH=$PWD/$environment/bin PYTHONPATH=tests/python horarun -np 2 python -c "$allreduce_script"
   fi
   is_foreign || try_without_gpu "$environment"
   rm -rf "$environment"
@@ -152,7 +152,7 @@ try_under_qemu() {
   install "$1" "${platforms[@]}" "${@:4}"
   install "$1" "${platforms[@]}" --no-deps "$3"
   PYTHONPATH=python "$venv/bin/python" -m hora.launch -np 2 \
-    -x PYTHONPATH="$packages:tests/python/support" "${python[@]}" -c "$allreduce_script"
+    -x PYTHONPATH="$packages:tests/python" "${python[@]}" -c "$allreduce_script"
 }
 
 if [ "${BASH_SOURCE[0]}" = "$0" ]; then

@@ -20,10 +20,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "python"))
 
-from fork_server import horarun
 from recipes import Kill, Recipe, random_kills, random_recipe
+from support.jobs.fork_server import horarun
 
 CASES_PER_RECIPE = 3  # consecutive seeds share the uninterrupted run
 _PROGRESS_INTERVAL = 10  # cases

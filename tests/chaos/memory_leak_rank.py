@@ -11,11 +11,11 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "python"))
 
-import bare as hvd
-import checksum_job
 from hora.elastic import run
+from support.jobs import bare as hvd
+from support.recovery import checksum_job
 
 WARMUP_GROUPS = 200
 MEASURED_GROUPS = 1000

@@ -15,12 +15,12 @@ from array import array
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "python"))
 
-import bare as hvd
-import checksum_job
 from hora.elastic import run
 from hora.errors import HostsUpdatedInterrupt
+from support.jobs import bare as hvd
+from support.recovery import checksum_job
 
 BATCHES = 5
 COUNT = 250_000  # int64 elements of each batch

@@ -20,14 +20,14 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "support"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "python"))
 
-import checksum_job
 import hora
 from fault_report import Fault
-from hosts import DROP_PACKETS_TO, Hosts
-from hosts import unavailable_reason as hosts_skip_reason
 from repeated_faults import RepeatedFaults
+from support.network.hosts import DROP_PACKETS_TO, Hosts
+from support.network.hosts import unavailable_reason as hosts_skip_reason
+from support.recovery import checksum_job
 
 TIMEOUT_S = 120.0
 HOST_LOSS_TIMEOUT_S = 20.0  # ten heartbeats plus a margin

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 from exact_recovery import CASES_PER_RECIPE, RecoveryChecker
-from fork_server import horarun
 from hora._internal.torch_releases import release_of
 from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
+from support.jobs.fork_server import horarun
 
 pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
 TORCH = release_of(importlib.metadata.version("torch"))

@@ -30,10 +30,10 @@ def run(script: str, *launcher: str, **variables: str) -> subprocess.CompletedPr
 
 
 ON_TWO_HOSTS = f"""
-import sys; sys.path.append({str(Path(__file__).parents[1] / "python/support")!r})
+import sys; sys.path.append({str(Path(__file__).parents[1] / "python")!r})
 import os, pytest, torch, torch.distributed as dist, cuda_simulator
 from hora.torch.distributed.collectives import backend_of
-from process_groups import place_on_hosts
+from support.distributed.process_groups import place_on_hosts
 from torch.nn.parallel import DistributedDataParallel
 
 dist.init_process_group("hora")

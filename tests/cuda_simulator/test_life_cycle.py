@@ -66,7 +66,7 @@ def test_first_launch_and_finalization_wait_for_the_peer(each_nccl: Command) -> 
 
 PREAMBLE = f"""
 import os, signal, sys, threading
-sys.path.append({str(ROOT / "tests/python/support")!r})
+sys.path.append({str(ROOT / "tests/python")!r})
 {Path(__file__).with_name("thread_check_program.py").read_text()}
 """
 

@@ -8,7 +8,7 @@ import contextlib
 import pathlib
 import sys
 
-from waiting import wait_until
+from support.jobs.waiting import wait_until
 
 
 def has_exited(pid):

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from bare_collector import collector_for
 from hora.errors import UsageError
+from support.training.bare_collector import collector_for
 
 pytestmark = pytest.mark.filterwarnings("ignore:The CUDA Graph is empty")
 CAPTURE_ERROR = r"'inside': the current stream is being captured into a CUDA graph, and .* outside"

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from hora import _core
 from hora.errors import PeerFailedError, WaitTimeoutError
 from hora.torch.distributed.collectives import backend_of
-from waiting import wait_until
+from support.jobs.waiting import wait_until
 
 pytestmark = pytest.mark.ranks(2)
 

@@ -14,7 +14,7 @@ import threading
 import pytest
 import torch
 from hora import _core
-from waiting import wait_until
+from support.jobs.waiting import wait_until
 
 pytestmark = pytest.mark.depends_on_backend
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from bare_collector import collector_for
 from hora import _core
 from hora.errors import InternalError, ResourceError, UsageError
 from hora.torch.operations.tensors import PLAIN_TYPES
+from support.training.bare_collector import collector_for
 
 pytestmark = pytest.mark.depends_on_backend
 

@@ -17,11 +17,11 @@ from hora.errors import PeerFailedError, StallError
 from hora.torch.distributed import routing_group
 from hora.torch.distributed.collectives import backend_of
 from hora.torch_patches import replace_gloo
-from process_groups import Recorder
+from support.distributed.process_groups import Recorder
+from support.jobs.waiting import wait_until
 from torch import nn
 from torch._subclasses import FakeTensorMode
 from torch.nn.parallel import DistributedDataParallel
-from waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.depends_on_backend, pytest.mark.depends_on_size]
 TIMEOUT = timedelta(seconds=60)

@@ -8,8 +8,8 @@ from hora.errors import DivergenceWarning
 from hora.torch.operations import submission
 from hora.torch.operations.checksums import checksum
 from hora.torch.optimizer.replica_check import ReplicaCheck
+from support.jobs.waiting import wait_until
 from torch import nn
-from waiting import wait_until
 
 STEPS = 8
 BATCH = 12

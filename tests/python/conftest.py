@@ -53,8 +53,8 @@ def hvd():
 @pytest.fixture
 def engine(hvd):
     """An ``EngineSpy`` on a restarted group, which has no process sets and numbers names from 0."""
-    from engine_spy import spy_on_engine
     from hora.core.ops import SequenceCounter
+    from support.operations.engine_spy import spy_on_engine
 
     def restart():
         hvd.barrier()

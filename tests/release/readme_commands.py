@@ -10,8 +10,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "python/support"))
-import manual
+sys.path.insert(0, str(Path(__file__).parents[1] / "python"))
+from support.package import manual
 
 # Rank r has the gradient r + 1, so one step changes the weight by the mean over the ranks.
 STEP = """

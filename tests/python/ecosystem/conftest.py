@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from loopback_namespace import other_interfaces, run_in_new_namespace
+from support.network.loopback_namespace import other_interfaces, run_in_new_namespace
 
 _QUICK = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"  # speeds up the JVM's startup
 # Each executor is a separate process, as on a cluster.

@@ -9,7 +9,7 @@ import numpy
 from hora.errors import MismatchError
 from hora.frameworks import buckets
 from numpy.testing import assert_allclose
-from waiting import wait_until
+from support.jobs.waiting import wait_until
 
 BACKEND = keras.backend.backend()
 WIDTH = 512

@@ -10,8 +10,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from hosts import network
 from regression import ALONE, EXAMPLES, HORARUN, needs, run, run_cases
+from support.network.hosts import network
 
 PROGRAM = str(Path(__file__).with_name("keras_program.py"))
 PLAIN = """
@@ -128,7 +128,7 @@ def test_reduction_between_hosts_starts_during_the_backward_pass(tmp_path, monke
     if reason := network.unavailable_reason():
         pytest.skip(reason)
     folder = Path(__file__).parent
-    paths = f"{folder.parents[2]}:{folder.parent / 'support'}:{os.environ.get('PYTHONPATH', '')}"
+    paths = f"{folder.parents[2]}:{folder.parent}:{os.environ.get('PYTHONPATH', '')}"
     monkeypatch.setenv("PYTHONPATH", paths.rstrip(":"))
     monkeypatch.setenv("KERAS_BACKEND", backend)
     launcher = sys.executable, "-m", "benchmarks.cluster", "2x1"

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import yaml
 from hora.cli.main import main
-from pod_templates import pod_templates
 from regression import EXAMPLES, needs
+from support.launchers.pod_templates import pod_templates
 
 OPTIONS = ["--image", "here/train:1", "-np", "4", "--gpus", "1", "--env", "A=1"]
 VOLUME = ["--volume", "runs=/runs"]

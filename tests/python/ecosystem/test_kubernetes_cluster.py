@@ -17,11 +17,11 @@ from pathlib import Path
 import hora
 import pytest
 import yaml
-from control_plane import PROGRAMS, control_plane
 from hora.cli.main import main
-from hosts import Hosts
-from pod_templates import pod_templates
-from waiting import wait_until
+from support.jobs.waiting import wait_until
+from support.launchers.control_plane import PROGRAMS, control_plane
+from support.launchers.pod_templates import pod_templates
+from support.network.hosts import Hosts
 
 pytestmark = [
     pytest.mark.skipif("TEST_SCHEDULERS" not in os.environ, reason="run `make test-schedulers`"),

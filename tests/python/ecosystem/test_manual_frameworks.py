@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shutil
 
-import manual
 import pytest
 from regression import ALONE, HORARUN, needs, run
+from support.package import manual
 
 # Prepended to an example: a training function and a local cluster.
 _TRAIN = """

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from hosts import Hosts
 from regression import DEADLINE_S, TORCHRUN, needs, run
+from support.network.hosts import Hosts
 
 _PROGRAM = str(Path(__file__).with_name("fine_tuning.py"))
 _COMMIT_STEPS = 2

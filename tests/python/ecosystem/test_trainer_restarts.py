@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from fork_server import horarun
+from support.jobs.fork_server import horarun
 
 lightning = pytest.importorskip("lightning")
 transformers = pytest.importorskip("transformers")

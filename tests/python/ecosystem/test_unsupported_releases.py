@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from fork_server import horarun
 from hora._internal.framework_support import FRAMEWORKS, names_of
 from regression import ALONE, needs, run
+from support.jobs.fork_server import horarun
 
 _MODULES = "lightning", "transformers.trainer", "torchmetrics.wrappers", "rich.progress"
 _TRAINERS = {"lightning": "lightning.pytorch", "transformers": "transformers"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from hosts import Hosts
+from support.network.hosts import Hosts
 
 
 @pytest.fixture(scope="module")

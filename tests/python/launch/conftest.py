@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 
 import hora
 import pytest
-from fake_ssh import FakeSsh
-from launched import DEADLINE_S, Launch, default_signals, environment
+from support.jobs.launched import DEADLINE_S, Launch, default_signals, environment
+from support.launchers.fake_ssh import FakeSsh
 
 
 @pytest.fixture

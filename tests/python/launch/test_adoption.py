@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from launched import Launch, environment, launcher_processes, wait_until_gone
+from support.jobs.launched import Launch, environment, launcher_processes, wait_until_gone
 
 RANK = """
 import os, signal, sys

@@ -16,7 +16,7 @@ from hora.launch.remote.agent_protocol import (
     ProtocolError,
     encode,
 )
-from launched import DEADLINE_S, wait_until_gone
+from support.jobs.launched import DEADLINE_S, wait_until_gone
 
 
 def test_reader_reassembles_split_messages():

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from hora._internal.descriptor_limit import raise_descriptor_limit
-from launched import DEADLINE_S, environment
+from support.jobs.launched import DEADLINE_S, environment
 
 HARD = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 pytestmark = pytest.mark.skipif(0 <= HARD < 4096, reason="the hard limit is too low")

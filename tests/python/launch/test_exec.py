@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from launcher_variables import check_variables
+from support.launchers.launcher_variables import check_variables
 
 EXEC = (sys.executable, "-m", "hora.cli", "exec")
 REPORT = (sys.executable, "-c", "import json, os; print(json.dumps(dict(os.environ)))")

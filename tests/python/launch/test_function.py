@@ -17,7 +17,7 @@ import hora
 import pytest
 from hora import RankError
 from hora.errors import ErrorReason, HoraError, UsageError
-from launched import DEADLINE_S, default_signals, environment, wait_until_gone
+from support.jobs.launched import DEADLINE_S, default_signals, environment, wait_until_gone
 
 
 @pytest.fixture(autouse=True)

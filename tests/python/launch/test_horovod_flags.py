@@ -12,7 +12,7 @@ from hora.config.parsers import STALL_CHECKS_DISABLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.parser import build_parser
-from launched import PACKAGE_ROOT
+from support.jobs.launched import PACKAGE_ROOT
 
 # Every flag of horovodrun 0.28.1 that takes no value, and those that take one.
 BARE = (

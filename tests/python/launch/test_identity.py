@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from hora.launch.options.cpu_binding import default_threads
-from launched import launcher_processes
+from support.jobs.launched import launcher_processes
 
 REPORT = """
 import json, os, socket

@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from launched import DEADLINE_S, environment, launcher_processes, wait_until_gone
-from waiting import wait_until
+from support.jobs.launched import DEADLINE_S, environment, launcher_processes, wait_until_gone
+from support.jobs.waiting import wait_until
 
 # Each rank starts a child and a grandchild, the latter in its own session. All of them print their
 # pids and block forever.

@@ -11,7 +11,7 @@ import pytest
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.command import HORA_COMMANDS
-from launched import DEADLINE_S, environment
+from support.jobs.launched import DEADLINE_S, environment
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ import pytest
 from hora.launch.output.interrupts import InterruptFilter, Interrupts
 from hora.launch.output.streams import LINE_LIMIT_BYTES, Line, LineSplitter, rank_directory
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
-from launched import DEADLINE_S, environment, wait_until_gone
-from waiting import wait_until
+from support.jobs.launched import DEADLINE_S, environment, wait_until_gone
+from support.jobs.waiting import wait_until
 
 
 def test_lines_carry_their_rank_and_stderr_is_marked(launch):

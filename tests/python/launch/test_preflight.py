@@ -13,8 +13,8 @@ import psutil
 import pytest
 from hora.launch.options.hosts import is_this_host, read_hosts
 from hora.launch.options.job_spec import SshOptions
-from launched import launcher_processes, wait_until_gone
-from waiting import wait_until
+from support.jobs.launched import launcher_processes, wait_until_gone
+from support.jobs.waiting import wait_until
 
 FAILURES = {
     "refused": "refused: ssh exit 255: ssh: connect to host refused port 22: Connection refused",

@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from bare import BARE
 from hora.errors import UsageError
 from hora.launch.cli import parse
-from hosts import Hosts
-from launched import PACKAGE_ROOT, wait_until_gone
-from waiting import wait_until
+from support.jobs.bare import BARE
+from support.jobs.launched import PACKAGE_ROOT, wait_until_gone
+from support.jobs.waiting import wait_until
+from support.network.hosts import Hosts
 
 ONE_HOST = ("-np", "2")
 TWO_HOSTS = ("-H", "h1:1,h2:1")

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 from hora.errors import UsageError
 from hora.launch.cli import parse
-from launched import DEADLINE_S, environment, wait_until_gone
+from support.jobs.launched import DEADLINE_S, environment, wait_until_gone
 
 # Pushes ones for 40 steps. Halfway, it prints the servers' addresses and waits until the FIFO GO is
 # opened, if there is one. It avoids torch, whose import takes longer than the whole script.
 _TRAINING_SCRIPT = f"""
 import os, sys
-sys.path.insert(0, {str(Path(__file__).parents[1] / "support")!r})
-import bare
+sys.path.insert(0, {str(Path(__file__).parents[1])!r})
+from support.jobs import bare
 client = bare.parameter_client()
 values, ones = bare.full(300_000, 0.0), bare.ones(300_000)
 for step in range(40):

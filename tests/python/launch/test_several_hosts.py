@@ -14,7 +14,13 @@ from pathlib import Path
 
 import pytest
 from hora.launch.cli import parse
-from launched import DEADLINE_S, PACKAGE_ROOT, Launch, launcher_processes, wait_until_gone
+from support.jobs.launched import (
+    DEADLINE_S,
+    PACKAGE_ROOT,
+    Launch,
+    launcher_processes,
+    wait_until_gone,
+)
 
 REPORT = """
 import json, os, socket, sys

@@ -8,7 +8,7 @@ import sys
 import pytest
 from hora.launch.cli import parse
 from hora.membership.unused_resources import unused_allocation_warnings, unused_process_warnings
-from launched import DEADLINE_S, environment
+from support.jobs.launched import DEADLINE_S, environment
 
 BATCH = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2", "SLURM_NTASKS": "4"}
 ALLOCATIONS = {

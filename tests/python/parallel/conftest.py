@@ -67,7 +67,7 @@ def world(group, tmp_path_factory):
 @pytest.fixture(scope="module")
 def gloo(world):
     """A group of all ranks on PyTorch's Gloo backend, as a reference."""
-    from process_groups import new_gloo_group
+    from support.distributed.process_groups import new_gloo_group
 
     return new_gloo_group()
 
@@ -75,7 +75,7 @@ def gloo(world):
 @pytest.fixture(scope="module")
 def switched(world):
     """A group of all ranks that hora serves in place of Gloo."""
-    from process_groups import new_switched_group
+    from support.distributed.process_groups import new_switched_group
 
     return new_switched_group()
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from fork_server import forked_python
+from support.jobs.fork_server import forked_python
 
 pytestmark = pytest.mark.cpu_bound
 

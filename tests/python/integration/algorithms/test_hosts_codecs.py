@@ -7,8 +7,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
-from hosts import Hosts
+from support.jobs.fork_server import forked_python
+from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
 

@@ -10,7 +10,7 @@ import sys
 
 import psutil
 import pytest
-from hosts import Hosts
+from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
 

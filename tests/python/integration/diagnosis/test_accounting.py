@@ -11,12 +11,12 @@ import re
 import subprocess
 import sys
 
-import accounting_ranks as on_rank
 import pytest
-from bare import BARE
 from hora.diagnosis.report import ranks_of
 from hora.introspection import metrics
 from hora.torch.distributed.flight_recorder import flight_recorder_trace
+from support.diagnosis import accounting_ranks as on_rank
+from support.jobs.bare import BARE
 
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks

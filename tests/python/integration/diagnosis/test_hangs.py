@@ -12,7 +12,7 @@ from pathlib import Path
 import hora
 import numpy
 import pytest
-from bare import BARE
+from support.jobs.bare import BARE
 
 from benchmarks.cluster.network import Network, ip, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
@@ -36,7 +36,7 @@ def horarun(*argv: str | Path) -> Iterator[subprocess.Popen[str]]:
 
 def test_timeouts_name_cycles_and_uneven_batches(tmp_path: Path) -> None:
     pytest.importorskip("torch")
-    script = Path(__file__).parents[2] / "support" / "hang_ranks.py"
+    script = Path(__file__).parents[2] / "support/diagnosis/hang_ranks.py"
     dumps = f"TORCH_FR_DUMP_TEMP_FILE={tmp_path}/"
     with horarun("-np", "3", "--replace-gloo", "-x", dumps, script) as job:
         output, _ = job.communicate(timeout=DEADLINE_S)

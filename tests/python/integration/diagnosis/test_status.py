@@ -13,14 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from multiprocessing.connection import Listener
 
-import manual
 import psutil
 import pytest
-import status_ranks as on_rank
-from bare import BARE
-from cpp_programs import compile_program
-from fork_server import forked_python
-from situations import PROGRAMS, SITUATIONS, Situation, running
+from support.diagnosis import status_ranks as on_rank
+from support.diagnosis.situations import PROGRAMS, SITUATIONS, Situation, running
+from support.jobs.bare import BARE
+from support.jobs.fork_server import forked_python
+from support.package import manual
+from support.package.cpp_programs import compile_program
 
 from benchmarks.cluster.network import Network, find_tool, ip, unavailable_reason
 from benchmarks.cluster.ranks import Ranks, fork_ranks

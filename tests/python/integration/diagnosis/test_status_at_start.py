@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 import psutil
 import pytest
-from fork_server import forked_python
-from hosts import Hosts
-from mpiruns import AS_ROOT, network_options
-from waiting import wait_until
+from support.jobs.fork_server import forked_python
+from support.jobs.waiting import wait_until
+from support.launchers.mpiruns import AS_ROOT, network_options
+from support.network.hosts import Hosts
 
 pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(600)]
 

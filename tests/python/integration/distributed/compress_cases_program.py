@@ -11,8 +11,8 @@ from hora.torch.distributed.collectives import backend_of
 from hora.torch.operations import auto_codec
 from hora.torch.operations.codec_policy import residuals_of
 from linear_model import gradient, loss_of, new_model
+from support.jobs.waiting import wait_until
 from torch.nn.parallel import DistributedDataParallel as DDP
-from waiting import wait_until
 
 dist.init_process_group("gloo")
 hvd.init()

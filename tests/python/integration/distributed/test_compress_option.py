@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
-from hosts import network
+from support.jobs.fork_server import forked_python
+from support.network.hosts import network
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.cpu_bound
@@ -30,7 +30,7 @@ def run_on_two_hosts(script):
     if reason := network.unavailable_reason():
         pytest.skip(reason)
     variables = {"HORA_REPLACE_GLOO": "1", "HORA_COMPRESS": "Int8"}
-    paths = [Path(__file__).parents[2] / "support", *os.environ.get("PYTHONPATH", "").split(":")]
+    paths = [Path(__file__).parents[2], *os.environ.get("PYTHONPATH", "").split(":")]
     variables["PYTHONPATH"] = ":".join(map(str, filter(None, paths)))
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.cluster", "2x1", script],

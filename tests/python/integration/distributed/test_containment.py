@@ -7,9 +7,9 @@ import re
 import signal
 from contextlib import contextmanager
 
-import containment_ranks as on_rank
 import pytest
 import torch.distributed as dist
+from support.distributed import containment_ranks as on_rank
 
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks

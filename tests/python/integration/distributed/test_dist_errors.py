@@ -8,8 +8,8 @@ import traceback
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
 from hora import errors
+from support.jobs.fork_server import forked_python
 
 pytestmark = pytest.mark.torch_version
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
+from support.jobs.fork_server import forked_python
 
 torch = pytest.importorskip("torch")
 
@@ -36,7 +36,7 @@ def run(*argv, **environ):
 def job(tmp_path_factory):
     """The observations of each rank of gloo_program.py, and the job's log."""
     folder = tmp_path_factory.mktemp("replace_gloo")
-    program = Path(__file__).parents[2] / "support" / "gloo_program.py"
+    program = Path(__file__).parents[2] / "support/distributed/gloo_program.py"
     done = run(
         *HORARUN,
         "-np",

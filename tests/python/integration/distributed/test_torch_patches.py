@@ -12,7 +12,11 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from process_groups import IS_LEGACY, legacy_only, needs_backend_base  # noqa: E402
+from support.distributed.process_groups import (  # noqa: E402
+    IS_LEGACY,
+    legacy_only,
+    needs_backend_base,
+)
 
 ROOT = Path(__file__).resolve().parents[4]
 MANUAL = ROOT / "docs/concepts/patches.md"

@@ -8,13 +8,13 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
-import bare
-import checksum_job
 import hora
 import pytest
-from bare import BARE
-from fork_server import forked_python
 from hora import elastic, runtime
+from support.jobs import bare
+from support.jobs.bare import BARE
+from support.jobs.fork_server import forked_python
+from support.recovery import checksum_job
 
 DEADLINE_S = 300
 
@@ -141,7 +141,7 @@ if not committed:
 @pytest.mark.torch_independent
 def test_init_survives_rank_killed_before_init(tmp_path):
     text = f"""{BARE}
-import checksum_job
+from support.recovery import checksum_job
 checksum_job.Plan(sys.argv[1], {{"1 starts": "kill"}}).once("starts")
 hvd.init()
 print(hvd.allreduce_(ones(1), "x").tolist())
@@ -257,7 +257,7 @@ def test_lost_host_rejoins_if_still_discovered(two, tmp_path):
 
 
 _KEEP_RANKS = f"""{BARE}
-import checksum_job
+from support.recovery import checksum_job
 from hora.membership import detect, launcher_protocol
 hvd.init()
 detect.session.send_to_launcher(launcher_protocol.KeepRanks())

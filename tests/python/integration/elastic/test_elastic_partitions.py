@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import checksum_job
 import pytest
-from hosts import DROP_PACKETS_TO, Hosts
+from support.network.hosts import DROP_PACKETS_TO, Hosts
+from support.recovery import checksum_job
 
 DEADLINE_S = 60
 Run = Callable[..., tuple[int, str, str]]

@@ -8,9 +8,9 @@ import shutil
 import subprocess
 import sys
 
-import checksum_job
 import pytest
-from bare import BARE
+from support.jobs.bare import BARE
+from support.recovery import checksum_job
 
 DEADLINE_S = 100
 ELASTIC = ("--no-prefix", "--min-np", "1")

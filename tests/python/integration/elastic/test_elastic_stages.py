@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from fork_server import horarun
+from support.jobs.fork_server import horarun
 
 pytest.importorskip("torch")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from waiting import wait_until
+from support.jobs.waiting import wait_until
 
 PROGRAM = Path(__file__).with_name("endings_rank.py")
 TIMEOUT_S = 300

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from bare import BARE
-from fork_server import forked_python
+from support.jobs.bare import BARE
+from support.jobs.fork_server import forked_python
 
 DEADLINE_S = 300
 # ``report`` prints the rank's topology and the result of an allreduce. ``slot`` is its first rank.

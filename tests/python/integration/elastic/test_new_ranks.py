@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from fork_server import horarun
-from waiting import wait_until
+from support.jobs.fork_server import horarun
+from support.jobs.waiting import wait_until
 
 WARM_UP = Path(__file__).with_name("warm_up_rank.py")
 SLOW_SETUP = Path(__file__).with_name("slow_setup_rank.py")

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from fork_server import horarun
+from support.jobs.fork_server import horarun
 
 pytest.importorskip("torch")
 

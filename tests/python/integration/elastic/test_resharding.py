@@ -6,8 +6,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from fork_server import horarun
 from hora.errors import UsageError
+from support.jobs.fork_server import horarun
 
 torch = pytest.importorskip("torch")
 

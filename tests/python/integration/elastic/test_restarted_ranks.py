@@ -8,8 +8,8 @@ import signal
 import subprocess
 
 import pytest
-from fork_server import forked_python
 from hora._internal.ports import reserve_port
+from support.jobs.fork_server import forked_python
 
 pytest.importorskip("torch")
 

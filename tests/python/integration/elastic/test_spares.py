@@ -10,7 +10,7 @@ from pathlib import Path
 
 import hora
 import pytest
-from bare import BARE
+from support.jobs.bare import BARE
 
 DEADLINE_S = 60
 # A module that creates one file for each process that imports it.

@@ -9,9 +9,9 @@ import sys
 import venv
 import zipfile
 
-import manual
 import pytest
 from hora.version import IMPORTED_FROM
+from support.package import manual
 
 # Importing horovod.torch would take seconds, and horovod.common needs no framework.
 TRAIN = """

@@ -13,10 +13,10 @@ import numpy
 from hora import _core
 from hora.membership import detect as bootstrap
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 
-import bare as hvd
-from bare import ones
+from support.jobs import bare as hvd
+from support.jobs.bare import ones
 
 folder = sys.argv[1]
 pattern = sys.argv[2].encode()

@@ -7,11 +7,11 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-import checksum_job
 import pytest
-from bare import BARE
-from fork_server import forked_python
-from hosts import SSH_PORT, Hosts, find_tool
+from support.jobs.bare import BARE
+from support.jobs.fork_server import forked_python
+from support.network.hosts import SSH_PORT, Hosts, find_tool
+from support.recovery import checksum_job
 
 pytestmark = pytest.mark.skipif(not find_tool("nft"), reason="needs nftables")
 

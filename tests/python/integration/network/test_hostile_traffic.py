@@ -13,12 +13,11 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import packets
 import pytest
-import unauthenticated_client
 from hora.introspection import gloo_built
-from hosts import Hosts
-from waiting import wait_until
+from support.jobs.waiting import wait_until
+from support.network import packets, unauthenticated_client
+from support.network.hosts import Hosts
 
 DEADLINE_S = 60.0
 ATTACK_S = 6.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 
-from bare import BARE
+from support.jobs.bare import BARE
 
 DEADLINE_S = 60.0
 _SUM = (

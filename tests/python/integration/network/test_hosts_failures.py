@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
-from hosts import Hosts
-from waiting import wait_until
+from support.jobs.fork_server import forked_python
+from support.jobs.waiting import wait_until
+from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
 
 import hora
-from bare import BARE, TORCH
+from support.jobs.bare import BARE, TORCH
 
 DEADLINE_S = 60.0  # for a whole job, including the import of torch
 LIMIT_S = 5.0  # from a fault to the error on every surviving rank

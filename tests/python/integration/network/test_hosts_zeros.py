@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-import zeros_ranks as on_rank
+from support.network import zeros_ranks as on_rank
 
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks

@@ -9,10 +9,10 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-import many_hosts_ranks as on_rank
 import pytest
 import torch.distributed as dist
 from hora.introspection import gloo_built
+from support.network import many_hosts_ranks as on_rank
 
 from benchmarks.cluster.network import Network, sent_bytes, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
@@ -74,7 +74,9 @@ def test_alltoall_with_equal_splits_does_not_exchange_them():
 
 @pytest.mark.parametrize(("layout", "size"), [("2+1+1", 4), ("3x1", 3)])
 def test_random_programs_agree_with_gloo_across_hosts(layout, size):
-    result = run_cluster(layout, "tests/python/support/random_programs.py", "--count=25")
+    result = run_cluster(
+        layout, "tests/python/support/distributed/random_programs.py", "--count=25"
+    )
     assert result.returncode == 0, result.stdout + result.stderr
     assert result.stdout.count("25 of 25 programs agree with Gloo") == size
 

@@ -10,11 +10,11 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
-import many_hosts_ranks as on_rank
-import network_fault_ranks as on_faulty_rank
 import pytest
 import torch.distributed as dist
-from waiting import wait_until
+from support.jobs.waiting import wait_until
+from support.network import many_hosts_ranks as on_rank
+from support.network import network_fault_ranks as on_faulty_rank
 
 from benchmarks.cluster.network import Network, find_tool, ip, sent_bytes, unavailable_reason
 from benchmarks.cluster.ranks import JobError, fork_ranks

@@ -13,10 +13,10 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-import bare as hvd
 from hora import _core
 from hora.errors import WaitTimeoutError
-from waiting import wait_until
+from support.jobs import bare as hvd
+from support.jobs.waiting import wait_until
 
 
 class Job:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import hora
 import pytest
-from bare import BARE
+from support.jobs.bare import BARE
 
 TESTS = Path(__file__).parents[3]
 HERE = (

@@ -12,9 +12,9 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-import manual
 import pytest
-from cpp_programs import compile_program
+from support.package import manual
+from support.package.cpp_programs import compile_program
 
 if not shutil.which("c++"):
     pytest.skip("no C++ compiler", allow_module_level=True)

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
 from hora.errors import ErrorReason, StallError
+from support.jobs.fork_server import forked_python
 
 pytest.importorskip("torch")
 pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]

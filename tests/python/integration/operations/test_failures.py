@@ -11,8 +11,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from bare import BARE
-from local_job import DEADLINE_S, start, wait_for
+from support.jobs.bare import BARE
+from support.jobs.local_job import DEADLINE_S, start, wait_for
 
 # Follows BARE.
 TRAIN_FOREVER = """

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
-from hosts import Hosts
+from support.jobs.fork_server import forked_python
+from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
 

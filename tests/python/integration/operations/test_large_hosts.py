@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from bare import BARE
+from support.jobs.bare import BARE
 
 DEADLINE_S = 120
 PAIR = sorted(os.sched_getaffinity(0))[:2]

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
-from bare import BARE
+from support.jobs.bare import BARE
 
 DEADLINE_S = 60  # for a whole job
 

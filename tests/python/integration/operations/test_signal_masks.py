@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from bare import BARE
+from support.jobs.bare import BARE
 
 _PROGRAM = """
 import signal, subprocess

@@ -7,11 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import bare
-import mpiruns
 import pytest
-from bare import BARE, TORCH
-from local_job import DEADLINE_S, start
+from support.jobs import bare
+from support.jobs.bare import BARE, TORCH
+from support.jobs.local_job import DEADLINE_S, start
+from support.launchers import mpiruns
 
 JOB = Path(__file__).with_name("stopped_peer_job.py")
 SMALL = 4

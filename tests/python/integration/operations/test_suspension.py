@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 
 import pytest
-from bare import BARE
-from hosts import Hosts
-from local_job import DEADLINE_S, start, wait_for
+from support.jobs.bare import BARE
+from support.jobs.local_job import DEADLINE_S, start, wait_for
+from support.network.hosts import Hosts
 
 TIMEOUT_S = 4
 

@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
-from local_job import start, wait_for
+from support.jobs.fork_server import forked_python
+from support.jobs.local_job import start, wait_for
 
 pytest.importorskip("torch")
 

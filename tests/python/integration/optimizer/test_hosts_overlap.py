@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import gradient_loops
 import hora.torch as hvd
-import overlap_ranks as on_rank
 import pytest
-from training_loops import COUNT, FIRST
+from support.training import gradient_loops
+from support.training import overlap_ranks as on_rank
+from support.training.training_loops import COUNT, FIRST
 
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fork_server import forked_python
 from hora import _core
-from hosts import Hosts
+from support.jobs.fork_server import forked_python
+from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 
-from digits import check_training, training_words
+from support.training.digits import check_training, training_words
 
 DEADLINE_S = 300
 pytestmark = pytest.mark.cpu_bound

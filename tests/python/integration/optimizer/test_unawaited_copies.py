@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import waiting
+from support.jobs import waiting
 
 JOB = Path(__file__).with_name("unawaited_copies_job.py")
 ABORT_S = "6"

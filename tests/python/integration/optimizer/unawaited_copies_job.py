@@ -14,7 +14,7 @@ import torch
 from hora.diagnosis.collect import collect_reports
 from hora.diagnosis.wait_graph import WaitGraph
 from hora.errors import StallError
-from waiting import wait_until
+from support.jobs.waiting import wait_until
 
 
 def trained_model(name: str, **options: object) -> tuple[torch.nn.Module, torch.optim.Optimizer]:

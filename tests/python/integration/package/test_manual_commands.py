@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 
-import manual
 import pytest
-from bare import BARE
-from manual_commands import check, prepare, shell
+from support.jobs.bare import BARE
+from support.package import manual
+from support.package.manual_commands import check, prepare, shell
 
 DEADLINE_S = 100
 pytestmark = pytest.mark.cpu_bound

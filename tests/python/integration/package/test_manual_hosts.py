@@ -7,11 +7,11 @@ import shutil
 import sys
 from pathlib import Path
 
-import hosts
-import manual
 import pytest
 from hora import _core
-from manual_commands import check, prepare, shell
+from support.network import hosts
+from support.package import manual
+from support.package.manual_commands import check, prepare, shell
 
 DEADLINE_S = 100
 pytestmark = pytest.mark.cpu_bound

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import hora
 import pytest
-from fake_ssh import FakeSsh
-from fork_server import forked_python
+from support.jobs.fork_server import forked_python
+from support.launchers.fake_ssh import FakeSsh
 
-PROGRAM = str(Path(__file__).parents[2] / "support/stage_training.py")
+PROGRAM = str(Path(__file__).parents[2] / "support/recovery/stage_training.py")
 pytestmark = pytest.mark.cpu_bound
 
 

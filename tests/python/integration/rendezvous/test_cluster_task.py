@@ -23,7 +23,7 @@ from hora.ray_spark.cluster_task import (
     job_environment,
 )
 from hora.ray_spark.elastic_driver import ElasticDriver
-from launcher_variables import check_variables
+from support.launchers.launcher_variables import check_variables
 
 HOSTS = ["127.0.0.1"] * 2
 

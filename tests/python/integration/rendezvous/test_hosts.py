@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from bare import BARE
-from hosts import Hosts
-from waiting import wait_until
+from support.jobs.bare import BARE
+from support.jobs.waiting import wait_until
+from support.network.hosts import Hosts
 
 DEADLINE_S = 60.0
 # The time allowed for reporting a startup failure, on a loaded machine.

@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 
-from hosts import Hosts
+from support.network.hosts import Hosts
 
 PROGRAM = """
 import os

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-import slurm
-from cpp_programs import compile_program
-from launcher_variables import check_variables, expected_variables
-from mpiruns import AS_ROOT, find_mpirun, need_plugin, network_options, path_to
-from separate_hosts import PRIVATE_DIRECTORIES, SeparateHosts, SlurmOnHosts
-from torchruns import TORCHRUN
+from support.launchers import slurm
+from support.launchers.launcher_variables import check_variables, expected_variables
+from support.launchers.mpiruns import AS_ROOT, find_mpirun, need_plugin, network_options, path_to
+from support.launchers.torchruns import TORCHRUN
+from support.network.separate_hosts import PRIVATE_DIRECTORIES, SeparateHosts, SlurmOnHosts
+from support.package.cpp_programs import compile_program
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.cpu_bound

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bare import BARE
 from hora import _core
-from hosts import Hosts
-from mpiruns import AS_ROOT, need_plugin, network_options, path_to
-from ranks import check_ranks, rank_words
+from support.jobs.bare import BARE
+from support.launchers.mpiruns import AS_ROOT, need_plugin, network_options, path_to
+from support.launchers.ranks import check_ranks, rank_words
+from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
 
@@ -167,7 +167,7 @@ def test_the_mpi_of_a_wheel_is_found_and_used(wheel, tmp_path, rank_env):
 def test_ranks_of_mpirun_train(family, four, tmp_path, rank_env):
     """Trains with MPI between hosts only, then with MPI for all traffic."""
     pytest.importorskip("sklearn")
-    from digits import check_training, training_words
+    from support.training.digits import check_training, training_words
 
     need_plugin(family)
     backends = "mpi", "flat-mpi"

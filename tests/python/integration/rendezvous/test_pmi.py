@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hosts import Hosts
-from pmi_ranks import WITHOUT_HOME, steps
-from ranks import check_ranks, rank_words
+from support.launchers.pmi_ranks import WITHOUT_HOME, steps
+from support.launchers.ranks import check_ranks, rank_words
+from support.network.hosts import Hosts
 
 WHEELS = Path(sys.prefix) / "mpi"  # HORA_SETUP_ALL=1 make setup installs them
 MPIS = {

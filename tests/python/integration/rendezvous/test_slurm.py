@@ -7,14 +7,14 @@ import re
 import sys
 from pathlib import Path
 
-import checksum_job
-import manual
 import pytest
-from bare import BARE
-from manual_commands import check, prepare, shell
-from pmi_ranks import WITHOUT_HOME, steps
-from ranks import check_ranks, rank_words
-from slurm import Slurm, unavailable_reason
+from support.jobs.bare import BARE
+from support.launchers.pmi_ranks import WITHOUT_HOME, steps
+from support.launchers.ranks import check_ranks, rank_words
+from support.launchers.slurm import Slurm, unavailable_reason
+from support.package import manual
+from support.package.manual_commands import check, prepare, shell
+from support.recovery import checksum_job
 
 pytest.importorskip("torch")
 if reason := unavailable_reason():

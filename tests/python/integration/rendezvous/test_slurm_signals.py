@@ -6,8 +6,8 @@ import os
 import sys
 
 import pytest
-from slurm import Slurm, unavailable_reason
-from waiting import wait_until
+from support.jobs.waiting import wait_until
+from support.launchers.slurm import Slurm, unavailable_reason
 
 if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)

@@ -7,10 +7,10 @@ import subprocess
 import sys
 
 import pytest
-from bare import BARE
-from hosts import Hosts
-from ranks import check_ranks, rank_words
-from torchruns import DEADLINE_S, TORCHRUN, run_on
+from support.jobs.bare import BARE
+from support.launchers.ranks import check_ranks, rank_words
+from support.launchers.torchruns import DEADLINE_S, TORCHRUN, run_on
+from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
 

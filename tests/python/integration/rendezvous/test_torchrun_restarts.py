@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 
 import pytest
-from bare import BARE
-from torchruns import DEADLINE_S, TORCHRUN, run_on
+from support.jobs.bare import BARE
+from support.launchers.torchruns import DEADLINE_S, TORCHRUN, run_on
 
 pytest.importorskip("torch")
 

@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-import manual
 import psutil
 import pytest
+from support.package import manual
 
 pytest.importorskip("torch")
 

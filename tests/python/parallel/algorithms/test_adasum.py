@@ -7,7 +7,7 @@ import copy
 import pytest
 import torch
 from hora.errors import PeerFailedError, UsageError
-from rank_values import assert_same_everywhere, device_type, seeded
+from support.operations.rank_values import assert_same_everywhere, device_type, seeded
 from torch import nn
 
 

@@ -7,8 +7,8 @@ import gc
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
-from rank_values import same_bits
-from ridge import Ridge
+from support.operations.rank_values import same_bits
+from support.training.ridge import Ridge
 from torch import nn
 
 TOPOLOGIES = "ring", "exp2", "one-peer exp2", "full"

@@ -7,7 +7,7 @@ import pickle
 
 import pytest
 import torch
-from rank_values import assert_same_everywhere, same_bits
+from support.operations.rank_values import assert_same_everywhere, same_bits
 from torch import nn
 
 

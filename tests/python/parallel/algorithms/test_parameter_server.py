@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
-from rank_values import same_bits
+from support.operations.rank_values import same_bits
 from torch import nn
 
 pytestmark = pytest.mark.usefixtures("servers")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from ridge import Ridge
+from support.training.ridge import Ridge
 from torch import nn
 
 pytestmark = pytest.mark.ranks(4)

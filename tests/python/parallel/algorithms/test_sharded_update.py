@@ -28,9 +28,9 @@ import pytest
 import torch
 from hora import _core
 from hora.errors import DivergenceWarning
-from rank_values import same_bits
+from support.jobs.waiting import wait_until
+from support.operations.rank_values import same_bits
 from torch import nn, optim
-from waiting import wait_until
 
 pytestmark = [
     pytest.mark.cpu_only("ShardedUpdate rejects CUDA parameters"),

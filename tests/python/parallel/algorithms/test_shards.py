@@ -6,7 +6,7 @@ import pytest
 import torch
 from hora.errors import UsageError
 from hora.torch.elastic.state import shards as module
-from rank_values import same_bits
+from support.operations.rank_values import same_bits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 

@@ -10,7 +10,12 @@ import torch
 import torch.distributed as dist
 from hora.errors import MismatchError, StallError, UsageError
 from hora.torch.distributed.collectives import backend_of
-from process_groups import IS_LEGACY, legacy_only, needs_backend_base, negotiates_first
+from support.distributed.process_groups import (
+    IS_LEGACY,
+    legacy_only,
+    needs_backend_base,
+    negotiates_first,
+)
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp, _functional_collectives, distributed_c10d
 

@@ -10,16 +10,16 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora.errors import StallError
-from process_groups import (
+from support.distributed.process_groups import (
     needs_backend_base,
     new_gloo_group,
     new_hora_group,
     new_switched_group,
     place_on_hosts,
 )
+from support.jobs.waiting import wait_until
 from torch._C import _distributed_c10d as c10d
 from torch.nn.parallel import DistributedDataParallel
-from waiting import wait_until
 
 pytestmark = [
     needs_backend_base,

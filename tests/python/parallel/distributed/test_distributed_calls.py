@@ -13,11 +13,16 @@ import torch
 import torch.distributed as dist
 from hora.errors import ErrorReason, MismatchError, UsageError, WaitTimeoutError
 from hora.torch.distributed.collectives import backend_of
-from process_groups import IS_LEGACY, legacy_only, negotiates_first, raise_mismatch_of
+from support.distributed.process_groups import (
+    IS_LEGACY,
+    legacy_only,
+    negotiates_first,
+    raise_mismatch_of,
+)
+from support.jobs.waiting import wait_until
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp
 from torch.nn.parallel import DistributedDataParallel
-from waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world"), pytest.mark.torch_version]
 MINUTE = timedelta(seconds=60)

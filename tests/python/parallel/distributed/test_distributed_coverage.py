@@ -13,7 +13,13 @@ from pathlib import Path
 import pytest
 import torch
 from hora.torch.distributed.collectives import backend_of
-from process_groups import GLOO_HAS_ALL_TO_ALL, IS_LEGACY, TIMEOUT, Recorder, new_gloo_group
+from support.distributed.process_groups import (
+    GLOO_HAS_ALL_TO_ALL,
+    IS_LEGACY,
+    TIMEOUT,
+    Recorder,
+    new_gloo_group,
+)
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ProcessGroup, Work
 

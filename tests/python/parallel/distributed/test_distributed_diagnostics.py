@@ -15,8 +15,8 @@ import torch.distributed as dist
 from hora.errors import MismatchError, StallError
 from hora.torch.distributed import flight_recorder, flight_recorder_trace
 from hora.torch.distributed.collectives import backend_of
-from process_groups import raise_mismatch_of
-from waiting import wait_until
+from support.distributed.process_groups import raise_mismatch_of
+from support.jobs.waiting import wait_until
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world"), pytest.mark.torch_version]
 SHORT = timedelta(seconds=0.3)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from process_groups import new_gloo_group, new_hora_group
-from random_programs import differences, subgroups
+from support.distributed.process_groups import new_gloo_group, new_hora_group
+from support.distributed.random_programs import differences, subgroups
 
 pytestmark = [
     pytest.mark.cpu_only("Gloo is the reference"),

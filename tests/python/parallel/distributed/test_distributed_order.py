@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from hora.errors import UsageError, WaitTimeoutError
+from support.jobs.waiting import wait_until
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp
-from waiting import wait_until
 
 pytestmark = [
     pytest.mark.ranks(2),

@@ -11,7 +11,13 @@ import torch
 import torch.distributed as dist
 from hora.errors import UsageError
 from hora.torch.distributed import compress_gradients
-from process_groups import GLOO_HAS_ALL_TO_ALL, IS_LEGACY, Recorder, legacy_only, needs_backend_base
+from support.distributed.process_groups import (
+    GLOO_HAS_ALL_TO_ALL,
+    IS_LEGACY,
+    Recorder,
+    legacy_only,
+    needs_backend_base,
+)
 from torch._C._distributed_c10d import _get_work_registry_size
 from torch._functorch.aot_autograd import aot_function
 from torch._subclasses.fake_tensor import FakeTensorMode

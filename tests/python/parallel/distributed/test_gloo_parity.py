@@ -16,7 +16,7 @@ import torch.distributed as dist
 from hora.errors import HoraError, ShutDownError, UsageError
 from hora.torch.distributed import collectives
 from hora.torch_patches import replace_gloo
-from process_groups import TIMEOUT, new_gloo_group, new_switched_group
+from support.distributed.process_groups import TIMEOUT, new_gloo_group, new_switched_group
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ProcessGroup, ProcessGroupGloo
 from torch.nn.parallel import DistributedDataParallel

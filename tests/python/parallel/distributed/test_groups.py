@@ -16,7 +16,7 @@ from hora.errors import HoraError, StallError, UsageError
 from hora.membership.topology import protect_key
 from hora.torch.distributed import HoraProcessGroup, join
 from hora.torch.distributed.communicator import GroupSpec
-from process_groups import legacy_only, place_on_hosts
+from support.distributed.process_groups import legacy_only, place_on_hosts
 
 pytestmark = [pytest.mark.usefixtures("world"), pytest.mark.torch_version]
 TIMEOUT = timedelta(seconds=60)

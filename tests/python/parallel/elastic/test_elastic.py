@@ -11,7 +11,7 @@ import warnings
 import pytest
 import torch
 from hora.errors import DivergenceWarning
-from rank_values import same_bits
+from support.operations.rank_values import same_bits
 from torch import nn
 
 pytestmark = pytest.mark.ranks(2)

@@ -13,7 +13,7 @@ from collections import deque
 import numpy as np
 import pytest
 import torch
-from rank_values import same_bits
+from support.operations.rank_values import same_bits
 from torch import nn
 from torch.nn.utils import prune
 

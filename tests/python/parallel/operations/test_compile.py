@@ -7,7 +7,7 @@ import shutil
 import pytest
 import torch
 from hora.torch.operations.custom_ops import unavailable_reason
-from rank_values import seeded
+from support.operations.rank_values import seeded
 from torch import nn
 
 pytestmark = [

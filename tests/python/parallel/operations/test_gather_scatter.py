@@ -7,7 +7,14 @@ from collections import Counter, defaultdict
 import pytest
 import torch
 from hora.errors import HoraError, MismatchError, UsageError
-from rank_values import MOVABLE, REDUCIBLE, as_bytes, reduced, same_bits, values_of
+from support.operations.rank_values import (
+    MOVABLE,
+    REDUCIBLE,
+    as_bytes,
+    reduced,
+    same_bits,
+    values_of,
+)
 
 pytestmark = [pytest.mark.depends_on_size, pytest.mark.depends_on_backend]
 

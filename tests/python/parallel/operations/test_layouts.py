@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from hora.errors import UsageError
-from rank_values import values_of
+from support.operations.rank_values import values_of
 
 # Each function returns a view of fresh, uninitialized memory.
 LAYOUTS = {

@@ -8,7 +8,7 @@ import weakref
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
-from rank_values import FLOATS, MOVABLE, REDUCIBLE, reduced, same_bits, values_of
+from support.operations.rank_values import FLOATS, MOVABLE, REDUCIBLE, reduced, same_bits, values_of
 
 pytestmark = [
     pytest.mark.depends_on_size,

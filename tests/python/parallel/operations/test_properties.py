@@ -13,7 +13,7 @@ import traceback
 import pytest
 import torch
 from hypothesis import HealthCheck, given, settings
-from random_cases import RankOperation, cases
+from support.operations.random_cases import RankOperation, cases
 
 CASES = int(os.environ.get("HORA_PROPERTY_CASES", "250"))
 

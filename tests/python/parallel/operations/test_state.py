@@ -8,7 +8,7 @@ import pytest
 import torch
 from hora.errors import UsageError
 from hora.torch.objects import mean_over_ranks
-from rank_values import same_bits
+from support.operations.rank_values import same_bits
 from torch import nn
 
 pytestmark = [pytest.mark.torch_version, pytest.mark.torch_api]

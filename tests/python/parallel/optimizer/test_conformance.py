@@ -17,7 +17,7 @@ import hora.torch as hvd
 import pytest
 import torch
 from hora.errors import DivergenceWarning
-from rank_values import same_bits
+from support.operations.rank_values import same_bits
 from torch import nn
 
 pytestmark = [

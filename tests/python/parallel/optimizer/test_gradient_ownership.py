@@ -8,8 +8,8 @@ import math
 import pytest
 import torch
 from hora.errors import UsageError
-from rank_values import seeded
-from small_model import small_loss, small_model, wrapped
+from support.operations.rank_values import seeded
+from support.training.small_model import small_loss, small_model, wrapped
 from torch import nn
 from torch.nn.utils import prune
 

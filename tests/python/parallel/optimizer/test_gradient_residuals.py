@@ -8,7 +8,7 @@ import pytest
 import torch
 from hora.codecs import FP16, TopK
 from hora.torch import Compression, LocalSGD, PowerSGD
-from rank_values import device_type
+from support.operations.rank_values import device_type
 
 pytestmark = pytest.mark.ranks(2)
 

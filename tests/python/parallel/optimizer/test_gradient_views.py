@@ -7,7 +7,7 @@ import os
 
 import pytest
 import torch
-from rank_values import same_bits
+from support.operations.rank_values import same_bits
 from torch import nn
 
 pytestmark = pytest.mark.cpu_only("symmetric memory is CPU memory")

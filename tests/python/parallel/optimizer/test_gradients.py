@@ -8,8 +8,8 @@ import pickle
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
-from rank_values import assert_same_everywhere, seeded
-from small_model import small_loss, small_model, wrapped
+from support.operations.rank_values import assert_same_everywhere, seeded
+from support.training.small_model import small_loss, small_model, wrapped
 from torch import nn
 
 STEPS = 6

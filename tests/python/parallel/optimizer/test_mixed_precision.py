@@ -5,7 +5,7 @@ from __future__ import annotations
 import hora.torch as hvd
 import pytest
 import torch
-from rank_values import device_type
+from support.operations.rank_values import device_type
 
 
 def _train(

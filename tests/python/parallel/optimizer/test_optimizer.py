@@ -13,10 +13,10 @@ from functools import partial
 import pytest
 import torch
 from hora.errors import PeerFailedError, UsageError
-from rank_values import assert_same_everywhere, same_bits, seeded
-from small_model import small_loss, small_model, wrapped
+from support.jobs.waiting import wait_until
+from support.operations.rank_values import assert_same_everywhere, same_bits, seeded
+from support.training.small_model import small_loss, small_model, wrapped
 from torch import nn
-from waiting import wait_until
 
 pytestmark = [pytest.mark.torch_version, pytest.mark.torch_api]
 

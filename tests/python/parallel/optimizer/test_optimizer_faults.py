@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
-from rank_values import same_bits, seeded
+from support.operations.rank_values import same_bits, seeded
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

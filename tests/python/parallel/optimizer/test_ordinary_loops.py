@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 import torch
 from hora.errors import UsageError
-from rank_values import seeded
+from support.operations.rank_values import seeded
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

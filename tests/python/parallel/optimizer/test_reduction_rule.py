@@ -10,7 +10,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 from hora.errors import UsageError
-from rank_values import assert_same_everywhere, seeded
+from support.operations.rank_values import assert_same_everywhere, seeded
 from torch import nn
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.cpu_only("includes ShardedUpdate")]

@@ -7,7 +7,7 @@ import copy
 import pytest
 import torch
 from hora.errors import UsageError
-from rank_values import device_type, same_bits, seeded
+from support.operations.rank_values import device_type, same_bits, seeded
 from torch import nn
 
 STEPS = 4

@@ -6,7 +6,14 @@ import warnings
 
 import pytest
 import torch
-from training_loops import COUNT, FIRST, LAST_ACTIONS, Distributed, OneProcess, generate
+from support.training.training_loops import (
+    COUNT,
+    FIRST,
+    LAST_ACTIONS,
+    Distributed,
+    OneProcess,
+    generate,
+)
 
 pytestmark = pytest.mark.cpu_only("ShardedUpdate needs CPU parameters")
 

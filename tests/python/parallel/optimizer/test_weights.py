@@ -6,7 +6,7 @@ import pytest
 import torch
 from hora.errors import MismatchError, UsageError
 from hora.torch.optimizer.reducer.votes import VOTE_BITS
-from rank_values import same_bits, seeded
+from support.operations.rank_values import same_bits, seeded
 from torch import nn
 from torch.nn.functional import cross_entropy
 

@@ -6,12 +6,12 @@ import importlib
 import re
 from types import SimpleNamespace
 
-import manual
 import numpy
 import pytest
 import torch
 import torch.distributed as dist
-from example_env import ExampleEnv
+from support.package import manual
+from support.package.example_env import ExampleEnv
 from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = pytest.mark.torch_version

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 from hora.cli.main import main
-from pod_templates import pod_templates
+from support.launchers.pod_templates import pod_templates
 
 COMMAND = ["--", "python", "train.py", "--lr", "0.1"]
 

@@ -1,7 +1,7 @@
 """The analysis of reports, the summary at exit, and the metrics that a report yields.
 
 recorded_reports.jsonl has the reports of real jobs on emulated hosts that shared two busy cores.
-Their workloads are in support/accounting_ranks.py.
+Their workloads are in support/diagnosis/accounting_ranks.py.
 """
 
 from __future__ import annotations

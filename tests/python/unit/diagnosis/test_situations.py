@@ -1,4 +1,4 @@
-"""The conclusions about the recorded jobs of support/situations.py."""
+"""The conclusions about the recorded jobs of support/diagnosis/situations.py."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hora.diagnosis import explanations
 from hora.diagnosis.report import MONITORED_BARRIER_TAG
 from hora.diagnosis.wait_graph import WaitGraph
 from hora.torch.distributed.p2p import BARRIER_TAG
-from situations import RECORDINGS, SITUATIONS, load
+from support.diagnosis.situations import RECORDINGS, SITUATIONS, load
 
 
 def snapshot_of(entries):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from small_model import small_loss, small_model, wrapped
+from support.training.small_model import small_loss, small_model, wrapped
 
 
 @pytest.fixture

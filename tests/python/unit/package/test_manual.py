@@ -7,8 +7,8 @@ import re
 import subprocess
 import sys
 
-import manual
 import pytest
+from support.package import manual
 
 # Python runs in parallel/package/test_manual.py, or in {integration,ecosystem}/test_manual*.py if
 # it has other requirements. Commands and C++ run in integration/.

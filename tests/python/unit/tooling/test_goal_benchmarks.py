@@ -14,7 +14,7 @@ from unittest import mock
 import psutil
 import pytest
 import torch
-from waiting import wait_until
+from support.jobs.waiting import wait_until
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[4]))
 

@@ -10,8 +10,8 @@ import subprocess
 from pathlib import Path
 from unittest import mock
 
-import loopback_namespace
 import pytest
+from support.network import loopback_namespace
 
 pytestmark = pytest.mark.torch_independent
 

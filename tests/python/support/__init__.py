@@ -1,0 +1,1 @@
+"""Modules that the tests import, grouped by subject. Importers have tests/python on their path."""

@@ -1,0 +1,1 @@
+"""Jobs that are slow or stuck for a known reason."""

@@ -1,0 +1,1 @@
+"""Process groups and programs that compare hora with Gloo."""

@@ -1,0 +1,1 @@
+"""Starting jobs on this host, and waiting for them."""

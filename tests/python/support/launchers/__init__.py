@@ -1,0 +1,1 @@
+"""ssh, mpirun, torchrun, Slurm and Kubernetes, and the ranks that they start."""

@@ -1,0 +1,1 @@
+"""Inputs, reference results and observation of collective operations."""
