@@ -71,6 +71,8 @@ function(hora_torch_module name folder)
   foreach(dependency IN LISTS arg_DEPENDS)
     target_link_libraries(${name} PRIVATE hora_${dependency})
   endforeach()
+  # LibTorch also exports some functions of the C++ library, which are not part of its stable ABI.
+  target_link_libraries(${name} PRIVATE -lstdc++)
   # The soname is the same in every version, so the loader uses the library that is already loaded.
   target_link_libraries(${name} PRIVATE "${torch}/lib/libtorch_cpu.so")
   target_link_options(${name} PRIVATE LINKER:--exclude-libs,ALL LINKER:--allow-shlib-undefined
