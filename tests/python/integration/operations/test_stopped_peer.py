@@ -20,7 +20,7 @@ OPERATORS = TORCH + "import torch, hora.torch.operations.custom_ops"
 
 
 def run_job(case: str, elements: int, *options: str, **variables: str) -> None:
-    path = os.pathsep.join([str(Path(bare.__file__).parent), os.environ.get("PYTHONPATH", "")])
+    path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
     launcher = [sys.executable, "-m", "hora.launch", "-np", "2", *options]
     with subprocess.Popen(
         [*launcher, sys.executable, str(JOB), case, str(elements)],

@@ -7,14 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.jobs import waiting
-
 JOB = Path(__file__).with_name("unawaited_copies_job.py")
 ABORT_S = "6"
 
 
 def test_copies_stall_only_when_step_waits_for_them(tmp_path):
-    path = os.pathsep.join([str(Path(waiting.__file__).parent), os.environ.get("PYTHONPATH", "")])
+    path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
     options = [
         "-np",
         "2",
