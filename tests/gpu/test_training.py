@@ -298,14 +298,15 @@ def test_checksum_depends_on_the_values_and_their_order_but_not_on_the_layout(dt
 def test_replica_check_reads_one_number_and_does_not_wait_for_a_busy_gpu(hvd, simulator):
     named = [(f"p{index}", torch.ones(1000, device="cuda")) for index in range(3)]
     check = ReplicaCheck("check", hvd.global_process_set, steps=0)
+    optimizer = torch.optim.SGD([tensor for _, tensor in named], lr=0.1)
     for _ in range(3):
-        check.step(lambda: named)
+        check.step(lambda: named, optimizer)
     named[1][1][5:6] += hvd.rank()
     before = simulator.count_work()
     with simulator.held(torch.cuda.current_stream()):
-        check.step(lambda: named)
-        check.step(lambda: named)
+        check.step(lambda: named, optimizer)
+        check.step(lambda: named, optimizer)
     assert simulator.count_work() - before == {"bytes_to_host": 8}
     torch.cuda.synchronize()
     with pytest.warns(DivergenceWarning, match="p1"):
-        check.step(lambda: named)
+        check.step(lambda: named, optimizer)

@@ -12,7 +12,15 @@ def collector_for(parameters, overlaps):
     callbacks = []
     options = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
     sender = make_sender(records, options)
-    collector = _core.GradientCollector(records, sender, lambda _: None, *[callbacks.append] * 3)
+    collector = _core.GradientCollector(
+        records,
+        sender,
+        on_first_pass=lambda _: None,
+        on_first_ready=lambda: None,
+        on_ready=callbacks.append,
+        on_further_pass=callbacks.append,
+        on_foreign=callbacks.append,
+    )
     overlap = _core.Overlap.IN_PLACE if overlaps else _core.Overlap.NONE
     for index, parameter in enumerate(parameters):
         collector.set_parameter(index, parameter)
