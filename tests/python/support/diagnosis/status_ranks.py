@@ -84,6 +84,7 @@ def deadlock():
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[4]))
+    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the calls name this module
     from benchmarks.cluster.ranks import serve
 
     serve(Client(f"{sys.argv[1]}/{os.environ['RANK']}"))
