@@ -299,6 +299,15 @@ def test_idle_rank_may_treat_the_result_like_the_others(hvd, clearing):
     assert model[0].tolist() == [-1 if clearing else -9] * 4
 
 
+def test_unused_parameter_does_not_count_as_discarded(hvd):
+    model, optimizer = make(hvd)
+    model[0].sum().backward()
+    optimizer.synchronize()
+    (model[min(hvd.rank(), 1)].sum() * hvd.size()).backward()
+    optimizer.step()
+    assert [parameter[0].item() for parameter in model] == [-2, 1 - hvd.size()]
+
+
 def test_weight_may_follow_the_backward_pass(hvd):
     model, optimizer = make(hvd, overlap=True)
     backward(model, hvd.rank() + 1.0)

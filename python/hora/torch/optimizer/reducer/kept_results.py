@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from itertools import islice
 from typing import NamedTuple
 
 import torch
@@ -10,6 +11,8 @@ import torch
 from hora.torch.optimizer.reducer.gradient_memory import is_cleared
 from hora.torch.optimizer.reducer.phase import REDUCED_PHASES, StepPhase
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters, weak_callback
+
+_SAMPLE_NUMEL = 64
 
 
 class Results(NamedTuple):
@@ -31,6 +34,7 @@ class KeptResults:
         self._step = step
         self._recorded: Results | None = None  # set once the gradients hold something else
         self._tensors: dict[int, weakref.ref[torch.Tensor]] = {}  # of the recorded, kept results
+        self._nonzero: frozenset[int] = frozenset()  # some results that are not all zeros
 
     @property
     def are_discarded(self) -> bool:
@@ -46,7 +50,17 @@ class KeptResults:
         """Ends the tracking of the present results."""
         self._recorded = None
         self._tensors = {}
+        self._nonzero = frozenset()
         self._watch_passes(False)
+
+    def sample(self) -> None:
+        """Finds two results on the CPU with a nonzero value, whose zeroing the values will show.
+
+        One would not do, because a backward pass may add to it before the next hook looks.
+        """
+        states = reversed(self._parameters.states)
+        nonzero = (state.index for state in states if _begins_nonzero(state.parameter.grad))
+        self._nonzero = frozenset(islice(nonzero, 2))
 
     def on_zero_grad(self) -> None:
         """Records that the optimizer discards all gradients."""
@@ -85,25 +99,20 @@ class KeptResults:
 
     def _on_pass(self, index: int) -> None:
         """Detects that the script has zeroed the gradients since an earlier pass."""
-        if not self.are_accumulated or self._parameters.states[index].parameter.is_cuda:
-            return  # reading a GPU's gradients would make the host wait
-        if cleared := self._find_cleared(index):
+        if self.are_accumulated and (cleared := self._find_cleared(index)):
             self._recorded = Results(discarded=cleared)
             self._tensors = {}
 
     def _find_cleared(self, accumulated: int | None) -> frozenset[int]:
-        """Returns the gradients other than ``accumulated`` if all are zeros, and otherwise none.
+        """Returns the sampled results if all gradients but ``accumulated`` are zeros now.
 
         The values also show a write through ``.data``. The search stops at the first other value.
         """
-        cleared = set()
-        for state in reversed(self._parameters.states):
-            if state.index == accumulated or state.parameter.grad is None:
-                continue
-            if not is_cleared(state.parameter.grad):
-                return frozenset()
-            cleared.add(state.index)
-        return frozenset(cleared)
+        sampled = self._nonzero - {accumulated}
+        others = [state for state in self._parameters.states if state.index != accumulated]
+        if sampled and all(is_cleared(state.parameter.grad) for state in reversed(others)):
+            return sampled
+        return frozenset()
 
     def _inspect(self, accumulated: int | None) -> Results:
         """Compares the gradients with the results. A pass has added to ``accumulated``."""
@@ -127,3 +136,13 @@ class KeptResults:
 
     def _is_gradient(self, index: int, tensor: torch.Tensor | None) -> bool:
         return tensor is not None and tensor is self._parameters.states[index].parameter.grad
+
+
+def _begins_nonzero(gradient: torch.Tensor | None) -> bool:
+    """Returns whether a dense CPU gradient has a nonzero value among its first elements."""
+    if type(gradient) is not torch.Tensor or not gradient.is_cpu or gradient.numel() == 0:
+        return False
+    if gradient.layout is not torch.strided:
+        return False
+    first_row = gradient[(0,) * (gradient.dim() - 1)].reshape(-1)
+    return bool(first_row[:_SAMPLE_NUMEL].any())

@@ -485,7 +485,7 @@ class GradientReducer:
             raise
         self.arrived = self._vote.place == place
         if decision is Decision.SKIP:
-            self._results.forget()
+            self._track_new_results()
             self._tracked.records.remember()
             return False
         if decision is Decision.RAISE_DIVERGED:
@@ -537,12 +537,17 @@ class GradientReducer:
     def _end_reduction(self) -> None:
         self._step.advance(Event.REDUCTION)
         self._set_step_guard(False)
-        self._results.forget()
+        self._track_new_results()
         self._reductions.forget_factor()
         self._reductions.reset()
         self._tracked.register_hooks()
         self._tracked.records.remember()
         self._warnings.after_reduction()
+
+    def _track_new_results(self) -> None:
+        self._results.forget()
+        if self._vote.place < Place.STEP:  # otherwise all ranks apply them at once
+            self._results.sample()
 
     def _decide(
         self, place: Place, may_submit: bool, is_synchronized: bool
