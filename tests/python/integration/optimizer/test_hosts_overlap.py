@@ -12,6 +12,7 @@ from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
 RELOAD_WITH_OVERFLOW = 1982  # a seed that loads residuals in a step that lowers the loss scale
+NAN_IN_TWO_LAYOUTS = 473  # a seed that converts an overflow whose layout differs between ranks
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +69,7 @@ def test_random_loops_behave_as_without_overlap(ranks):
 
     repeating = 0
     raising = 0
-    for seed in [*range(FIRST, FIRST + COUNT), RELOAD_WITH_OVERFLOW]:
+    for seed in [*range(FIRST, FIRST + COUNT), RELOAD_WITH_OVERFLOW, NAN_IN_TWO_LAYOUTS]:
         print(f"seed {seed}")
         expected = ranks.call(gradient_loops.run, seed, [False] * 3)
         default = ranks.call(gradient_loops.run, seed, [None] * 3)

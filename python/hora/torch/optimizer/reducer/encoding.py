@@ -123,6 +123,8 @@ class GradientEncoding:
         if unpruned is not None:
             payload = unpruned.select(payload)
         if self._compression is not None:
+            # The bits of a converted NaN depend on the layout, which may differ between the ranks.
+            payload = payload.contiguous() if payload.is_cpu else payload
             payload, context = self._compression.compress(payload)
         sent = payload
         if payload.is_complex() and (self.codec or self.op_options.reduce_op == ReduceOp.ADASUM):
