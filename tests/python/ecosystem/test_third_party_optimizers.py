@@ -44,7 +44,7 @@ NOT_SHARDABLE = {
 REJECTED = {
     "AdaHessian": "create_graph=True",
     "AdaLOMO": "all gradients were freed before their reduction",
-    "LOMO": "was computed more than backward_passes_per_step=1 times",
+    "LOMO": "all gradients were freed before their reduction",
     "SafeFP16Optimizer": "has no param_groups",
     "SophiaH": "create_graph=True",
 }

@@ -395,9 +395,9 @@ class DistributedOptimizer(WrappedOptimizer):
 
         @wraps(method)
         def guarded(*args: Any, **kwargs: Any) -> Any:
-            was_pending = self._reducer.pending
+            had_passes = self._reducer.has_passes
             result = method(*args, **kwargs)
-            if not was_pending:
+            if not had_passes:
                 self._check_gradients_exist(name)
             return result
 
@@ -406,7 +406,7 @@ class DistributedOptimizer(WrappedOptimizer):
     @eager
     def _check_gradients_exist(self, method: str) -> None:
         reducer = self._reducer
-        if reducer.pending and all(parameter.grad is None for parameter in reducer.parameters):
+        if reducer.has_passes and all(parameter.grad is None for parameter in reducer.parameters):
             raise UsageError(
                 f"{method}(): all gradients were freed before their reduction. If "
                 f"{type(self._inner).__name__} applies them during the backward pass, each rank "

@@ -115,6 +115,19 @@ def test_optimizer_that_applies_local_gradients_is_rejected(hvd, overlap):
     optimizer.synchronize()
 
 
+def test_optimizer_that_frees_gradients_in_its_own_hooks_is_rejected(hvd):
+    class InHooks(torch.optim.SGD):
+        def fused_backward(self, loss):
+            loss.backward()
+
+    model = small_model()
+    for parameter in model.parameters():
+        parameter.register_post_accumulate_grad_hook(lambda each: setattr(each, "grad", None))
+    optimizer = hvd.DistributedOptimizer(InHooks(model.parameters()), overlap=False)
+    with pytest.raises(UsageError, match="all gradients were freed before their reduction"):
+        optimizer.fused_backward(small_loss(model))
+
+
 @pytest.mark.parametrize("overlap", [False, True])
 def test_gradients_of_two_optimizers_may_share_memory(hvd, overlap):
     first, second = (nn.ParameterList([torch.zeros(4)]) for _ in range(2))

@@ -335,6 +335,11 @@ class GradientReducer:
         return self._step.phase is Phase.READY
 
     @property
+    def has_passes(self) -> bool:
+        """Whether a backward pass has followed the last reduction, even if it left no gradient."""
+        return self._step.phase in LOCAL_PHASES
+
+    @property
     def is_pending_in_place(self) -> bool:
         """Whether pending gradients belong to their reductions, and must not change."""
         return self.pending and self._tracked.is_in_place
