@@ -22,7 +22,7 @@ _OF_THIS_HOST = re.compile(
 )
 # Every login sets these variables, so a different value needs no warning.
 _SET_BY_LOGIN = frozenset({"HOME", "USER", "LOGNAME", "SHELL", "MAIL", "TERM", "LS_COLORS"})
-# Open MPI's -x overrides the value of a remote host, so a default travels under another name.
+# Open MPI's -x overrides the value of a remote host, so a default is sent under another name.
 _DEFAULT_PREFIX = "_HORA_DEFAULT_"
 
 
