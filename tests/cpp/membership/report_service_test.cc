@@ -9,6 +9,7 @@
 #include <atomic>
 #include <chrono>
 #include <csignal>
+#include <future>
 #include <memory>
 #include <set>
 #include <string>
@@ -75,6 +76,10 @@ class ServedJob {
     services_[rank].reset();
     static_cast<TcpTransport&>(*job.transport).Close(seconds(60));
   }
+
+  // Until StartService, the rank is alive but has no service, as while its engine starts.
+  void RemoveService(std::size_t rank) { services_[rank].reset(); }
+  void StartService(std::size_t rank) { services_[rank] = Serve(jobs_[rank]); }
 
   void DelayReports(Duration delay) { report_delay_.store(delay); }
   int report_count() const { return report_count_.load(); }
@@ -192,6 +197,17 @@ TEST(ReportServiceTest, FirstValueOfAKeyStaysUntilItExpires) {
     EXPECT_EQ(set_default(rank, "b", "next", 999), "next");
   }
   EXPECT_FALSE(SetDefaultAt(4, "a", "no such rank", seconds(1), seconds(200)));
+}
+
+TEST(ReportServiceTest, ValueReachesARankWhoseServiceStartsLater) {
+  ServedJob job({2});
+  job.RemoveService(0);
+  auto stored = std::async(std::launch::async, [] {
+    return SetDefaultAt(0, "key", "value", seconds(200), seconds(200));
+  });
+  EXPECT_EQ(stored.wait_for(std::chrono::milliseconds(100)), std::future_status::timeout);
+  job.StartService(0);
+  EXPECT_EQ(stored.get().value_or("no answer"), "value");
 }
 
 TEST(ReportServiceTest, ProcessWithoutAJobGetsAnError) {

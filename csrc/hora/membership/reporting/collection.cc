@@ -9,6 +9,7 @@ namespace {
 
 // The number of ranks of a host that have an open request in each round. Each costs a connection.
 constexpr std::array<std::size_t, 3> kRanksPerRound = {1, 2, 4};
+constexpr Duration kMinRoundInterval = std::chrono::milliseconds(1);
 constexpr Duration kMaxRoundInterval = std::chrono::milliseconds(300);
 
 // Returns the first rank, which usually has a connection already, then the last and the middle
@@ -27,16 +28,12 @@ Collection::Collection(const ReportingJob& job, ReportRequest request, Send send
     : job_(job),
       request_(std::move(request)),
       send_(std::move(send)),
-      round_interval_(std::min<Duration>(request_.timeout / 6, kMaxRoundInterval)) {
+      round_interval_(
+          std::clamp<Duration>(request_.timeout / 6, kMinRoundInterval, kMaxRoundInterval)) {
   const HostLayout& layout = job_.layout;
   if (request_.kind == ReportRequest::Kind::kSetDefault) {
     const int target = job_.global_ranks.GroupRankOf(request_.target);
-    if (target < 0 || target >= layout.size()) return;
-    if (layout.host_of(target) == job_.host()) {
-      CallLocalRank(target);
-    } else {
-      AddHost(layout.host_of(target), {target});
-    }
+    if (target >= 0 && target < layout.size()) target_ = target;
     return;
   }
   for (const int rank : layout.ranks_of(job_.host())) CallLocalRank(rank);
@@ -68,18 +65,36 @@ void Collection::AddHost(int host, std::vector<int> candidates) {
 }
 
 void Collection::Advance() {
+  if (Now() >= deadline()) {
+    ++rounds_;
+    if (target_) AskTarget();
+  }
   for (auto& [rank, call] : calls_) {
     call.Advance();
     if (!call.is_done()) continue;
     // A connection also fails if the rank has not started its service yet, so check the board.
     const bool has_ended =
         job_.board->presence(job_.layout.local_of(rank)).state >= RankState::kLeft;
-    if (call.state() != ReportState::kExited || has_ended) Expect(rank, call.state());
+    if (call.state() != ReportState::kExited || has_ended) {
+      Expect(rank, call.state());
+      target_.reset();
+    }
     Accept(job_.host(), std::move(call.reports()));
   }
   std::erase_if(calls_, [](const auto& entry) { return entry.second.is_done(); });
+  AskHosts();
+}
 
-  if (Now() >= deadline()) ++rounds_;
+void Collection::AskTarget() {
+  if (job_.layout.host_of(*target_) == job_.host()) {
+    CallLocalRank(*target_);
+    return;
+  }
+  Expect(*target_, ReportState::kUnreachable);
+  send_(*target_, request_);
+}
+
+void Collection::AskHosts() {
   ReportRequest request = request_;
   if (request.kind == ReportRequest::Kind::kJob) request.kind = ReportRequest::Kind::kHost;
   request.timeout /= 2;  // the reply to the last round must arrive in time
@@ -96,16 +111,19 @@ void Collection::AppendPollEntries(std::vector<pollfd>& entries) const {
 }
 
 TimePoint Collection::deadline() const {
-  if (rounds_ == kRanksPerRound.size()) return TimePoint::max();
+  if (!target_ && rounds_ >= kRanksPerRound.size()) return TimePoint::max();
   return start_ + round_interval_ * static_cast<int>(rounds_);
 }
 
 void Collection::HandleReply(int peer, std::vector<CollectedReport> reports) {
   const int host = job_.layout.host_of(peer);
-  if (hosts_.erase(host) > 0) Accept(host, std::move(reports));
+  const bool is_target = peer == target_;
+  if (is_target) target_.reset();
+  if (is_target || hosts_.erase(host) > 0) Accept(host, std::move(reports));
 }
 
 void Collection::HandleFailure(int peer, bool has_shut_down) {
+  if (peer == target_) target_.reset();
   const auto found = hosts_.find(job_.layout.host_of(peer));
   if (found == hosts_.end()) return;
   if (has_shut_down) Expect(peer, ReportState::kExited);

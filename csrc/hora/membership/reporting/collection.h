@@ -6,6 +6,7 @@
 #include <cstddef>
 #include <functional>
 #include <map>
+#include <optional>
 #include <vector>
 
 #include "hora/base/clock.h"
@@ -17,7 +18,8 @@ namespace hora {
 
 // Asks the ranks of this host over their Unix sockets, and one rank of every other host over the
 // transport. If that rank does not answer soon, asks up to three other ranks of its host, so that a
-// stopped rank does not hide them. No call blocks. Not thread-safe.
+// stopped rank does not hide them. A kSetDefault request has one target, whose service may not have
+// started yet, so every round repeats it. No call blocks. Not thread-safe.
 class Collection {
  public:
   using Send = std::function<void(int peer, const ReportRequest& request)>;
@@ -37,7 +39,7 @@ class Collection {
 
   const ReportRequest& request() const { return request_; }
   TimePoint start() const { return start_; }
-  bool is_complete() const { return calls_.empty() && hosts_.empty(); }
+  bool is_complete() const { return calls_.empty() && hosts_.empty() && !target_; }
   // Returns an entry for each requested rank, ordered by global rank.
   std::vector<CollectedReport> Reports() const;
 
@@ -52,6 +54,8 @@ class Collection {
   void Expect(int rank, ReportState state);
   void CallLocalRank(int rank);
   void AddHost(int host, std::vector<int> candidates);
+  void AskTarget();
+  void AskHosts();
   void Accept(int host, std::vector<CollectedReport> reports);
 
   const ReportingJob& job_;
@@ -59,10 +63,11 @@ class Collection {
   const Send send_;
   const TimePoint start_ = Now();
   const Duration round_interval_;
-  std::size_t rounds_ = 0;                  // the rounds of requests to other hosts that have begun
+  std::size_t rounds_ = 0;                  // the rounds of requests that have begun
   std::map<int, CollectedReport> reports_;  // by global rank
   std::map<int, ReportCall> calls_;         // by rank
   std::map<int, PendingHost> hosts_;
+  std::optional<int> target_;  // of a kSetDefault request, until it has answered or failed
 };
 
 }  // namespace hora
