@@ -20,9 +20,9 @@ constexpr std::string_view kIdentity = "hora";  // a fixed name for the pre-shar
 
 constexpr std::size_t kTlsMinBufferBytes = 4u << 10;
 constexpr std::size_t kTlsMaxBufferBytes = 256u << 10;
-// Bytes per send: as many full records as fit into the largest buffer. The kernel transmits one
-// batch while the next one is encrypted.
-constexpr std::size_t kTlsBatchBytes = std::size_t{15} * SSL3_RT_MAX_PLAIN_LENGTH;
+// Bytes per send: one chunk of the transport. The kernel transmits one batch while the next one is
+// encrypted.
+constexpr std::size_t kTlsBatchBytes = std::size_t{16} * SSL3_RT_MAX_PLAIN_LENGTH;
 
 Status TlsFailed(std::string_view what) {
   return Status(StatusCode::kPeerFailed, CryptoFailed(what).message());
@@ -220,13 +220,15 @@ Result<Handshake::Progress> TlsSession::Advance(int fd) {
 Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes, bool continues) {
   const MutexLock lock(mutex_);
   std::size_t taken = 0;
-  // A batch starts only in an empty buffer, which bounds the size of the buffer.
-  Result<bool> sent = Send(fd);
+  // A batch starts only in an empty buffer or after a prefix, which bounds the size of the buffer.
+  Result<bool> sent = holds_prefix_ && write_failure_.ok() ? true : Send(fd);
   while (sent && *sent && taken < bytes.size()) {
     const auto batch = bytes.subspan(taken, std::min(bytes.size() - taken, kTlsBatchBytes));
     write_failure_ = Encrypt(batch);
     if (write_failure_.ok()) taken += batch.size();
-    sent = Send(fd, continues || taken < bytes.size());
+    // A short header shares the system call of its payload.
+    holds_prefix_ = continues && write_failure_.ok() && out_.held().size() <= kTlsMinBufferBytes;
+    if (!holds_prefix_) sent = Send(fd, continues || taken < bytes.size());
   }
   // Report the accepted bytes first; the next call gets the same error.
   if (!sent && taken == 0) return Fail(std::move(sent.error()));
@@ -242,6 +244,7 @@ Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into) {
   const MutexLock lock(mutex_);
   std::span<std::byte> rest = into;
   bool drained = false;  // the socket had less data than the buffer could take
+  ERR_clear_error();     // once for all records: it takes a tenth as long as decrypting one
   while (!rest.empty() && read_failure_.ok()) {
     if (!in_.empty() || SSL_pending(ssl_) > 0) {
       rest = rest.subspan(Decrypt(fd, rest));
@@ -263,13 +266,17 @@ Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into) {
 }
 
 Result<bool> TlsSession::Send(int fd, bool continues) {
+  holds_prefix_ = false;
   if (!write_failure_.ok()) return Fail(write_failure_);
   return out_.SendTo(fd, continues);
 }
 
 // Fills `in_`, which must be empty. Enlarges it first if the previous call filled it completely.
 Result<std::size_t> TlsSession::Receive(int fd) {
-  if (in_was_full_ && in_.room() < kTlsMaxBufferBytes) in_ = FixedBuffer(4 * in_.room());
+  if (in_was_full_ && in_.room() < kTlsMaxBufferBytes) {
+    in_ = FixedBuffer(4 * in_.room());
+    KeepRecordBuffers();
+  }
   Result<std::size_t> got = ReceiveSome(fd, in_.Room());
   has_ended = !got;
   in_.Add(got.value_or(0));
@@ -277,8 +284,12 @@ Result<std::size_t> TlsSession::Receive(int fd) {
   return got;
 }
 
+// A connection that carries large messages would otherwise allocate a buffer for every record.
+void TlsSession::KeepRecordBuffers() { SSL_clear_mode(ssl_, SSL_MODE_RELEASE_BUFFERS); }
+
 Status TlsSession::Encrypt(std::span<const std::byte> bytes) {
   ERR_clear_error();
+  if (bytes.size() > SSL3_RT_MAX_PLAIN_LENGTH) KeepRecordBuffers();
   if (records_with_key_ >= records_per_key_) {  // OpenSSL does not update keys by itself
     if (SSL_key_update(ssl_, SSL_KEY_UPDATE_NOT_REQUESTED) != 1) {
       return TlsFailed("cannot update the TLS key");
@@ -292,9 +303,9 @@ Status TlsSession::Encrypt(std::span<const std::byte> bytes) {
 }
 
 // Returns the number of bytes that it stored in `into`. If `into` is empty, decrypts the next
-// record and leaves its data in OpenSSL. Sets read_failure_ if the stream has ended.
+// record and leaves its data in OpenSSL. Sets read_failure_ if the stream has ended. OpenSSL's
+// error queue must be empty.
 std::size_t TlsSession::Decrypt(int fd, std::span<std::byte> into) {
-  ERR_clear_error();
   std::byte next{};
   std::size_t count = 0;
   const int result = into.empty() ? SSL_peek_ex(ssl_, &next, 1, &count)

@@ -50,6 +50,7 @@ class TlsSession final : public Channel::Records {
 
   Result<bool> Send(int fd, bool continues = false) HORA_REQUIRES(mutex_);
   Result<std::size_t> Receive(int fd) HORA_REQUIRES(mutex_);
+  void KeepRecordBuffers() HORA_REQUIRES(mutex_);
   Status Encrypt(std::span<const std::byte> bytes) HORA_REQUIRES(mutex_);
   std::size_t Decrypt(int fd, std::span<std::byte> into) HORA_REQUIRES(mutex_);
 
@@ -63,6 +64,7 @@ class TlsSession final : public Channel::Records {
   SSL* ssl_ HORA_GUARDED_BY(mutex_) = nullptr;  // owned
   FixedBuffer in_ HORA_GUARDED_BY(mutex_);      // received records that OpenSSL has not read yet
   FixedBuffer out_ HORA_GUARDED_BY(mutex_);     // records that are not sent yet
+  bool holds_prefix_ HORA_GUARDED_BY(mutex_) = false;  // `out_` waits for the promised Write
   bool in_was_full_ HORA_GUARDED_BY(mutex_) = false;
   std::uint64_t records_with_key_ HORA_GUARDED_BY(mutex_) = 0;
   Status read_failure_ HORA_GUARDED_BY(mutex_);

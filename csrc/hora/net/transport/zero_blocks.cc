@@ -27,6 +27,12 @@ ZeroBlocks::ZeroBlocks(std::size_t chunk_bytes, const Mask& mask)
 
 ZeroBlocks ZeroBlocks::Find(ByteStream& stream, std::size_t offset, std::size_t chunk_bytes) {
   ZeroBlocks zeros(chunk_bytes);
+  // The first cache line rejects a dense block. Its cache misses overlap if they start together.
+  stream.ForEachSegment(offset, chunk_bytes, [&zeros](std::span<const std::byte> segment) {
+    for (std::size_t at = 0; at < segment.size(); at += zeros.block_bytes_) {
+      __builtin_prefetch(segment.data() + at);
+    }
+  });
   for (std::size_t block = 0; block < zeros.blocks_; ++block) {
     const std::size_t begin = block * zeros.block_bytes_;
     bool is_zero = true;
