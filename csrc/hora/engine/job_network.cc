@@ -172,12 +172,8 @@ Status JobNetwork::ConnectGlobalSet() {
 void JobNetwork::PublishFailure(const Status& status) {
   const std::string text =
       fmt::format("rank {} on {}: {}", rank_, group_.HostOf(rank_), status.message());
-  [[maybe_unused]] const Status ignored =
-      group_.store->Set(FailureKey(), text.substr(0, kMaxStoreValueBytes));
-}
-
-std::string JobNetwork::FailureKey() const {
-  return fmt::format("hora/unconnected/{}", group_.generation);
+  [[maybe_unused]] const Status ignored = group_.store->Set(ConnectionFailureKey(group_.generation),
+                                                            text.substr(0, kMaxStoreValueBytes));
 }
 
 // The algorithms reach the ranks of this host through the transport too.
@@ -254,7 +250,8 @@ Status JobNetwork::GreetNeighbors(bool& peer_failed) {
     }
     if (!completions.empty()) continue;
     if (Status status = CheckCancelled(); !status.ok()) return status;
-    const Result<std::string> error = group_.store->Get(FailureKey(), Now());
+    const Result<std::string> error =
+        group_.store->Get(ConnectionFailureKey(group_.generation), Now());
     if ((peer_failed = error.has_value())) return Status(StatusCode::kPeerFailed, *error);
     // The transport gives up slightly earlier, and its error has the cause.
     if (Now() < timeout_at + kFailureCheckInterval) continue;

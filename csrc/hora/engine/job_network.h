@@ -52,7 +52,6 @@ class JobNetwork {
   std::vector<int> TreeNeighbors() const;
   std::vector<int> PeersToGreet() const;
   Status GreetNeighbors(bool& peer_failed);
-  std::string FailureKey() const;  // the store key for a rank's connection error
   void PublishFailure(const Status& status);
   Result<std::vector<std::string>> SyncStatus(const Status& local, const std::string& value = "");
   Status CompareLibraries();

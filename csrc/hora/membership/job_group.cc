@@ -8,13 +8,16 @@
 #include <string_view>
 #include <utility>
 
+#include "hora/base/cancellation.h"
 #include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/base/hash.h"
 #include "hora/base/logging.h"
 #include "hora/membership/local/local_listener.h"
+#include "hora/membership/payload_relay.h"
 #include "hora/membership/rank_info.h"
 #include "hora/membership/store/client.h"
+#include "hora/membership/store/rendezvous_replies.h"
 #include "hora/net/secure/hello.h"
 #include "hora/net/socket/address.h"
 #include "hora/net/socket/network_interface.h"
@@ -25,6 +28,10 @@ namespace hora {
 std::string HostName() {
   std::array<char, 256> name{};
   return gethostname(name.data(), name.size() - 1) == 0 ? name.data() : "?";
+}
+
+std::string ConnectionFailureKey(std::uint64_t generation) {
+  return fmt::format("hora/unconnected/{}", generation);
 }
 
 namespace {
@@ -95,16 +102,20 @@ Status CheckRankInfos(const std::vector<RankInfo>& infos) {
   return Status::Ok();
 }
 
+Result<RankInfo> DecodeInfoOf(int rank, const std::string& payload) {
+  Result<RankInfo> info = DecodeRankInfo(payload);
+  if (info) return info;
+  return Fail(Error(
+      StatusCode::kMismatch,
+      "cannot decode the rank info of rank {}; check that all hosts run the same hora version",
+      rank));
+}
+
 Result<std::vector<RankInfo>> DecodeRankInfos(const RendezvousResult& result) {
   std::vector<RankInfo> infos;
-  for (std::size_t rank = 0; rank < result.payloads.size(); ++rank) {
-    Result<RankInfo> info = DecodeRankInfo(result.payloads[rank]);
-    if (!info) {
-      return Fail(Error(
-          StatusCode::kMismatch,
-          "cannot decode the rank info of rank {}; check that all hosts run the same hora version",
-          rank));
-    }
+  for (const std::string& payload : result.payloads) {
+    Result<RankInfo> info = DecodeInfoOf(static_cast<int>(infos.size()), payload);
+    if (!info) return Fail(std::move(info.error()));
     infos.push_back(std::move(*info));
   }
   if (Status status = CheckRankInfos(infos); !status.ok()) return Fail(std::move(status));
@@ -119,7 +130,7 @@ class GroupBuilder {
   Result<JobGroup> Run() {
     SocketAddress store;
     auto connected = ConnectToStore(options_.store, options_.rank, options_.credentials,
-                                    options_.control, deadline_, &store);
+                                    options_.security.control, deadline_, &store);
     if (!connected) return Fail(std::move(connected.error()));
     group_.store = std::move(*connected);
     if (Status status = Listen(store); !status.ok()) {
@@ -142,12 +153,12 @@ class GroupBuilder {
     const Result<std::vector<SocketAddress>> own = ChooseAddresses(options_.interfaces, store);
     if (!own) return own.error();
     own_ = *own;
-    data_ =
-        options_.data.value_or(store.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls);
+    data_ = options_.security.data.value_or(store.IsLoopback() ? SecurityMode::kChecksum
+                                                               : SecurityMode::kTls);
     auto transport = TcpTransport::Listen({.rank = options_.rank,
                                            .bind = *own,
                                            .credentials = options_.credentials,
-                                           .control = options_.control,
+                                           .control = options_.security.control,
                                            .data = data_,
                                            .heartbeat = options_.timeouts.heartbeat,
                                            .connect_timeout = options_.timeouts.start,
@@ -168,7 +179,7 @@ class GroupBuilder {
   }
 
   Status Rendezvous() {
-    const bool has_security_mode = options_.data || UsesOwnTransport(options_.backend);
+    const bool has_security_mode = options_.security.data || UsesOwnTransport(options_.backend);
     const RankInfo own_info{
         .version = HORA_VERSION,
         .local_rank = options_.local_rank,
@@ -182,9 +193,17 @@ class GroupBuilder {
         .rack = rack_,
         .racks_hash = HashCombine(0, EnvironmentVariable("HORA_RACKS").value_or("")),
         .omits_zeros = options_.omits_zeros};
-    const Result<RendezvousResult> result =
-        group_.store->Rendezvous(options_.rank, options_.size, Encode(own_info), deadline_);
+    Result<RendezvousResult> result = group_.store->Rendezvous(
+        options_.rank, options_.size, Encode(own_info), deadline_, options_.send_limit);
     if (!result) return result.error();
+    if (Status status = RelayPayloads(*result); !status.ok()) {
+      // The ranks that have the payloads read this key while they wait for their neighbors.
+      [[maybe_unused]] const Status published =
+          group_.store->Set(ConnectionFailureKey(result->generation),
+                            fmt::format("rank {} on {}: {}", options_.rank, HostName(),
+                                        status.message().substr(0, kMaxStoreValueBytes / 2)));
+      return status;
+    }
     Result<std::vector<RankInfo>> infos = DecodeRankInfos(*result);
     if (!infos) return infos.error();
     infos_ = std::move(*infos);
@@ -212,6 +231,41 @@ class GroupBuilder {
     group_.transport->Begin(group_.generation, std::move(peers->by_interface), std::move(hosts),
                             std::move(peers->alternatives));
     return Status::Ok();
+  }
+
+  // Gets the payloads that the store has left to this rank's parent, and passes them on.
+  Status RelayPayloads(RendezvousResult& result) {
+    const RelayTree tree{.size = options_.size, .fan_out = result.relay_fan_out};
+    const TimePoint deadline = Now() + options_.timeouts.start;
+    if (const std::optional<int> parent = tree.ParentOf(options_.rank)) {
+      auto payloads = FetchFromParent(*parent, result, deadline);
+      if (!payloads) return payloads.error();
+      result.payloads = std::move(*payloads);
+    }
+    const std::vector<int> children = tree.ChildrenOf(options_.rank);
+    if (children.empty()) return Status::Ok();
+    return ServePayloads(group_.transport->AcceptorBeforeBegin(), result, children, deadline);
+  }
+
+  Result<std::vector<std::string>> FetchFromParent(int parent, const RendezvousResult& result,
+                                                   TimePoint deadline) const {
+    const Result<RankInfo> info = DecodeInfoOf(parent, result.payloads.front());
+    if (!info) return Fail(info.error());
+    const auto addresses = ReadTransportOffers({info->address}, group_.transport->addresses());
+    if (!addresses) return Fail(addresses.error());
+    const Handshake::Options handshake{
+        .role = Handshake::Role::kDialer,
+        .security_mode = options_.security.control,
+        .credentials = options_.credentials,
+        .self = {.rank = options_.rank, .generation = result.generation, .channel_id = {}}};
+    auto payloads =
+        FetchPayloads(addresses->alternatives.front(), handshake, options_.size, deadline);
+    if (payloads) return payloads;
+    if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
+    return Fail(Error(payloads.error().code(),
+                      "rank {} cannot get the addresses of the job from rank {} on {}: {}",
+                      options_.rank, parent, info->host, payloads.error().message())
+                    .WithReason(ErrorReason::kUnreachable, RankSet::Of(parent)));
   }
 
   Status FormHost() {

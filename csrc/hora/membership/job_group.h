@@ -30,9 +30,11 @@ struct JobGroupOptions {
   std::string store;                    // see MakeOffer
   JobCredentials credentials;           // the job id includes the attempt; see JobAttempt
   std::vector<std::string> interfaces;  // see ChooseAddress
-  SecurityMode control = SecurityMode::kTls;
-  // nullopt selects kTls, or kChecksum if the job uses only the loopback interface.
-  std::optional<SecurityMode> data;
+  struct Security {
+    SecurityMode control = SecurityMode::kTls;
+    // nullopt selects kTls, or kChecksum if the job uses only the loopback interface.
+    std::optional<SecurityMode> data;
+  } security;
   bool omits_zeros = true;  // see TcpTransportOptions
   std::string backend;      // the HORA_BACKEND value; must match on all ranks
   Tunables tunables;        // all ranks use rank 0's values
@@ -40,7 +42,12 @@ struct JobGroupOptions {
     Duration start = std::chrono::seconds(30);  // for the rendezvous and for each connection
     Duration heartbeat = Duration::max();       // see TcpTransportOptions
   } timeouts;
+  // The store and each rank send at most about this many bytes of rank infos; see RelayTree.
+  std::uint64_t send_limit = 16u << 20;
 };
+
+// Returns the key under which a rank that cannot connect to a peer leaves its error in the store.
+std::string ConnectionFailureKey(std::uint64_t generation);
 
 struct JobGroup {
   // Returns a single-host group, which has no store and no transport.

@@ -24,6 +24,9 @@ inline constexpr char kMeasuredRacksKey[] = "hora/racks";  // outlasts a restart
 struct RendezvousResult {
   std::uint64_t generation = 0;       // increases with every rendezvous
   std::vector<std::string> payloads;  // indexed by rank
+  // Nonzero if the ranks must relay the payloads along a RelayTree with this fan-out. A rank with a
+  // parent in that tree has then received only the payload of its parent.
+  int relay_fan_out = 0;
 
   friend bool operator==(const RendezvousResult&, const RendezvousResult&) = default;
 };
@@ -37,8 +40,11 @@ class Store {
   // Waits until all `size` ranks have arrived, and returns the same result to each. A rank that
   // times out or dies before that does not count and may arrive again. A duplicate rank or a
   // different size fails the rendezvous on all ranks with kMismatch.
+  //
+  // Equal payloads of consecutive ranks are transferred once. If the store would still send more
+  // than a nonzero `send_limit` of bytes, it asks the ranks to relay the payloads.
   virtual Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload,
-                                              TimePoint deadline) = 0;
+                                              TimePoint deadline, std::uint64_t send_limit = 0) = 0;
 
   virtual Status Set(const std::string& key, const std::string& value) = 0;
   // Waits until the key is set.

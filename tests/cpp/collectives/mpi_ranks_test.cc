@@ -19,7 +19,8 @@ class FileStore final : public Store {
  public:
   explicit FileStore(std::filesystem::path folder) : folder_(std::move(folder)) {}
 
-  Result<RendezvousResult> Rendezvous(int, int, const std::string&, TimePoint) override {
+  Result<RendezvousResult> Rendezvous(int, int, const std::string&, TimePoint,
+                                      std::uint64_t) override {
     return Fail(Status(StatusCode::kInternal, "rendezvous is not supported"));
   }
 

@@ -46,7 +46,8 @@ TEST_F(NcclUniqueIdExchange, AbortReasonEndsWait) {
 // A store whose operations all fail.
 class FailingStore final : public Store {
  public:
-  Result<RendezvousResult> Rendezvous(int, int, const std::string&, TimePoint) override {
+  Result<RendezvousResult> Rendezvous(int, int, const std::string&, TimePoint,
+                                      std::uint64_t) override {
     return Fail(Failure());
   }
   Status Set(const std::string&, const std::string&) override { return Failure(); }

@@ -20,11 +20,11 @@ TEST(JobConfig, DataSecurityModeIsUnsetUnlessConfigured) {
   config.network.control_plane = "mac";
   config.network.data_plane = "";
   const Topology topology{.rank = 3, .size = 4, .local_rank = 1, .local_size = 2};
-  EXPECT_FALSE(JobGroupOptionsOf(topology, config, "10.0.0.1:7").data);
+  EXPECT_FALSE(JobGroupOptionsOf(topology, config, "10.0.0.1:7").security.data);
   config.network.data_plane = "tls";
   const JobGroupOptions options = JobGroupOptionsOf(topology, config, "10.0.0.1:7");
-  EXPECT_EQ(options.control, SecurityMode::kTls) << "mac is an alias of tls";
-  EXPECT_EQ(options.data, SecurityMode::kTls);
+  EXPECT_EQ(options.security.control, SecurityMode::kTls) << "mac is an alias of tls";
+  EXPECT_EQ(options.security.data, SecurityMode::kTls);
   EXPECT_EQ(options.local_rank, 1);
 }
 

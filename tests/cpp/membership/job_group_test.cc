@@ -5,7 +5,9 @@
 
 #include <functional>
 #include <mutex>
+#include <thread>
 
+#include "hora/membership/rank_info.h"
 #include "membership/store_job.h"
 
 namespace hora {
@@ -21,8 +23,7 @@ JobGroupOptions OptionsOf(const StoreJob& job, int rank, const HostLayout& layou
           .local_size = layout.size_of(layout.host_of(rank)),
           .store = job.address().ToString(),
           .credentials = SampleCredentials(),
-          .control = SecurityMode::kTls,
-          .data = SecurityMode::kChecksum,
+          .security = {.control = SecurityMode::kTls, .data = SecurityMode::kChecksum},
           .backend = "tcp",
           .tunables = {.window_bytes = 4096u * static_cast<unsigned>(rank + 1), .tree_fan_out = 2},
           .timeouts = {.start = seconds(20)}};
@@ -128,7 +129,7 @@ TEST(JobGroup, BackendMismatchFailsAllRanks) {
 TEST(JobGroup, SecurityModeMismatchFailsAllRanks) {
   ExpectErrorOnAllRanks(
       [](int rank, JobGroupOptions& options) {
-        if (rank == 3) options.data = SecurityMode::kTls;
+        if (rank == 3) options.security.data = SecurityMode::kTls;
       },
       "HORA_DATA_PLANE=tls, rank 0");
 }
@@ -142,7 +143,7 @@ TEST(JobGroup, SecurityModeUnsupportedByTheBackendFailsAllRanks) {
   ExpectErrorOnAllRanks(
       [](int rank, JobGroupOptions& options) {
         options.backend = "flat-mpi";
-        options.data = rank == 3 ? std::optional(SecurityMode::kTls) : std::nullopt;
+        options.security.data = rank == 3 ? std::optional(SecurityMode::kTls) : std::nullopt;
       },
       "is not supported by mpi, which neither encrypts nor authenticates",
       StatusCode::kInvalidArgument);
@@ -154,12 +155,90 @@ TEST(JobGroup, MpiIsAcceptedWithoutASecurityModeOrOnOneHost) {
     OnThreads(layout.size(), [&](int rank) {
       JobGroupOptions options = OptionsOf(job, rank, layout);
       options.backend = "mpi";
-      if (layout.hosts() > 1) options.data.reset();
+      if (layout.hosts() > 1) options.security.data.reset();
       const auto group = FormJobGroup(options);
       ASSERT_TRUE(group) << group.error().ToString();
       Close(*group);
     });
   }
+}
+
+// With this limit, the relay tree has a fan-out of 2.
+constexpr std::uint64_t kTinySendLimit = 1;
+
+// Each rank greets all others at once, so some of them dial a rank that is still relaying.
+TEST(JobGroup, RelayedAddressesConnectAllRanks) {
+  const StoreJob job;
+  const HostLayout layout({1, 3, 2, 1, 2});
+  std::vector<std::shared_ptr<TcpTransport>> transports(static_cast<std::size_t>(layout.size()));
+  OnThreads(layout.size(), [&](int rank) {
+    JobGroupOptions options = OptionsOf(job, rank, layout);
+    options.send_limit = kTinySendLimit;
+    const auto group = FormJobGroup(options);
+    ASSERT_TRUE(group) << group.error().ToString();
+    EXPECT_EQ(group->layout, layout);
+    transports[static_cast<std::size_t>(rank)] = group->transport;
+    const auto endpoint = group->transport->Open({.context = 7, .is_control = true});
+    for (int peer = 0; peer < layout.size(); ++peer) {
+      if (peer == rank) continue;
+      endpoint->Send(peer, {}, {}, 0);
+      endpoint->Receive(peer, {}, {}, 0);
+    }
+    endpoint->Flush();
+    std::vector<Completion> completions;
+    while (std::ssize(completions) < 2 * (layout.size() - 1)) {
+      endpoint->TakeCompletions(completions);
+      std::this_thread::yield();
+    }
+    for (const Completion& each : completions) EXPECT_TRUE(each.status.ok()) << each.peer;
+    Close(*group);
+  });
+}
+
+TEST(JobGroup, MismatchIsRelayedToAllRanks) {
+  ExpectErrorOnAllRanks(
+      [](int rank, JobGroupOptions& options) {
+        options.send_limit = kTinySendLimit;
+        options.backend = rank == 3 ? "gloo" : "tcp";
+      },
+      "HORA_BACKEND=gloo, rank 0");
+}
+
+// Returns the error of `reporter` among three ranks, of which `lost` exits after the rendezvous.
+// Rank 2 is the child of rank 0.
+Status RelayErrorWithout(int lost, int reporter, Duration start_timeout) {
+  const StoreJob job;
+  const HostLayout layout({1, 1, 1});
+  Status error;
+  OnThreads(layout.size(), [&](int rank) {
+    if (rank == lost) {
+      const RankInfo info{.host = "lost-host", .address = "127.0.0.1:1"};
+      EXPECT_TRUE(
+          job.Connect(rank)->Rendezvous(rank, 3, Encode(info), In(seconds(60)), kTinySendLimit));
+      return;
+    }
+    JobGroupOptions options = OptionsOf(job, rank, layout);
+    options.send_limit = kTinySendLimit;
+    options.timeouts.start = start_timeout;
+    const auto group = FormJobGroup(options);
+    ASSERT_FALSE(group);
+    if (rank == reporter) error = group.error();
+  });
+  return error;
+}
+
+TEST(JobGroup, ChildNamesALostParent) {
+  const Status error = RelayErrorWithout(/*lost=*/0, /*reporter=*/2, seconds(60));
+  EXPECT_TRUE(error.message().starts_with(
+      "rank 2 cannot get the addresses of the job from rank 0 on lost-host"))
+      << error.message();
+}
+
+TEST(JobGroup, ParentNamesALostChild) {
+  const Status error = RelayErrorWithout(/*lost=*/2, /*reporter=*/0, seconds(5));
+  EXPECT_EQ(error.code(), StatusCode::kTimeout);
+  EXPECT_TRUE(error.message().starts_with("timed out waiting for rank 2 to fetch"))
+      << error.message();
 }
 
 TEST(JobGroup, TimeoutNamesMissingRanks) {

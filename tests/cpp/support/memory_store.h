@@ -16,7 +16,7 @@ namespace hora {
 class MemoryStore final : public Store {
  public:
   Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload,
-                                      TimePoint deadline) override {
+                                      TimePoint deadline, std::uint64_t = 0) override {
     std::unique_lock lock(mutex_);
     if (arrived_.empty()) {
       size_ = size;

@@ -18,6 +18,7 @@
 #include "hora/base/stop_detection.h"
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store/message.h"
+#include "hora/membership/store/rendezvous_replies.h"
 #include "hora/net/connect.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
@@ -78,7 +79,7 @@ class StoreClient final : public Store {
   }
 
   Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload,
-                                      TimePoint deadline) override {
+                                      TimePoint deadline, std::uint64_t send_limit) override {
     if (rank < 0 || rank >= size || payload.size() > kMaxStoreValueBytes) {
       return Fail(Error(StatusCode::kInvalidArgument,
                         "invalid rendezvous request: rank {} of {} with a payload of {} bytes; "
@@ -87,14 +88,12 @@ class StoreClient final : public Store {
     }
     Result<RendezvousReply> reply = Call<RendezvousReply>(
         fmt::format("rendezvous of rank {}", rank), deadline, [&](std::uint32_t timeout_ms) {
-          return RendezvousRequest{rank, size, client_, timeout_ms, payload};
+          return RendezvousRequest{rank, size, client_, timeout_ms, payload, send_limit};
         });
     if (!reply) return Fail(std::move(reply.error()));
-    if (reply->payloads.size() != static_cast<std::size_t>(size)) {
-      return Fail(StoreError(Error(StatusCode::kInternal, "the reply has {} payloads, expected {}",
-                                   reply->payloads.size(), size)));
-    }
-    return reply;
+    Result<RendezvousResult> result = ReadReply(std::move(*reply), rank, size);
+    if (!result) return Fail(StoreError(result.error()));
+    return result;
   }
 
   Status Set(const std::string& key, const std::string& value) override {

@@ -19,7 +19,7 @@ constexpr std::int32_t kMaxStoreRanks = static_cast<std::int32_t>(kMaxSetWords *
 
 auto WriteBody(FlatBufferBuilder& to, const RendezvousRequest& from) {
   return schema::CreateRendezvousRequest(to, from.rank, from.size, from.client, from.timeout_ms,
-                                         to.CreateString(from.payload));
+                                         to.CreateString(from.payload), from.send_limit);
 }
 
 auto WriteBody(FlatBufferBuilder& to, const SetRequest& from) {
@@ -39,7 +39,11 @@ auto WriteBody(FlatBufferBuilder& to, const RendezvousReply& from) {
     if (to.GetSize() > kMaxStoreReplyBytes) break;
     payloads.push_back(to.CreateString(payload));
   }
-  return schema::CreateRendezvousReply(to, from.generation, to.CreateVector(payloads));
+  const auto payload_list = to.CreateVector(payloads);
+  flatbuffers::Offset<flatbuffers::Vector<std::uint32_t>> counts;
+  if (!from.counts.empty()) counts = to.CreateVector(from.counts);
+  return schema::CreateRendezvousReply(to, from.generation, payload_list, counts,
+                                       from.relay_fan_out);
 }
 
 auto WriteBody(FlatBufferBuilder& to, const SetReply&) { return schema::CreateSetReply(to); }
@@ -69,8 +73,8 @@ Result<StoreMessage> ReadBody(const schema::Message& message, std::size_t frame_
   if (const auto* from = message.body_as_RendezvousRequest()) {
     if (from->size() < 1 || from->size() > kMaxStoreRanks) return FieldError("size", from->size());
     if (from->rank() < 0 || from->rank() >= kMaxStoreRanks) return FieldError("rank", from->rank());
-    return RendezvousRequest{from->rank(), from->size(), from->client(), from->timeout_ms(),
-                             from->payload()->str()};
+    return RendezvousRequest{from->rank(),       from->size(),           from->client(),
+                             from->timeout_ms(), from->payload()->str(), from->send_limit()};
   }
   if (const auto* from = message.body_as_SetRequest()) {
     return SetRequest{from->key()->str(), from->value()->str()};
@@ -79,7 +83,10 @@ Result<StoreMessage> ReadBody(const schema::Message& message, std::size_t frame_
     return GetRequest{from->key()->str(), from->timeout_ms()};
   }
   if (const auto* from = message.body_as_RendezvousReply()) {
-    RendezvousReply to{.generation = from->generation(), .payloads = {}};
+    RendezvousReply to{
+        .generation = from->generation(), .payloads = {}, .relay_fan_out = from->relay_fan_out()};
+    if (to.relay_fan_out < 0) return FieldError("relay_fan_out", to.relay_fan_out);
+    if (const auto* counts = from->counts()) to.counts.assign(counts->begin(), counts->end());
     // The strings of a list may share bytes, so a small frame could expand into a huge message.
     std::size_t bytes = 0;
     for (const flatbuffers::String* payload : *from->payloads()) {

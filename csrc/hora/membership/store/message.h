@@ -8,6 +8,7 @@
 #include <string>
 #include <string_view>
 #include <variant>
+#include <vector>
 
 #include "hora/base/result.h"
 #include "hora/base/status.h"
@@ -30,6 +31,7 @@ struct RendezvousRequest {
   std::uint64_t client = 0;  // distinguishes a retry from another process that claims the same rank
   std::uint32_t timeout_ms = 0;
   std::string payload;
+  std::uint64_t send_limit = 0;  // see Store::Rendezvous
 
   friend bool operator==(const RendezvousRequest&, const RendezvousRequest&) = default;
 };
@@ -49,7 +51,15 @@ struct GetRequest {
 };
 
 // Replies. Each request gets the reply of the same name, or an ErrorReply.
-using RendezvousReply = RendezvousResult;
+struct RendezvousReply {
+  std::uint64_t generation = 0;
+  std::vector<std::string> payloads;
+  // The number of consecutive ranks that have each payload; empty if each has one rank.
+  std::vector<std::uint32_t> counts{};
+  std::int32_t relay_fan_out = 0;  // see RendezvousResult
+
+  friend bool operator==(const RendezvousReply&, const RendezvousReply&) = default;
+};
 
 struct SetReply {
   friend bool operator==(const SetReply&, const SetReply&) = default;

@@ -14,6 +14,7 @@
 #include "hora/base/stop_detection.h"
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store/message.h"
+#include "hora/membership/store/rendezvous_replies.h"
 #include "hora/membership/store/rendezvous_state.h"
 #include "hora/net/frame_server.h"
 #include "hora/net/socket/io.h"
@@ -120,8 +121,13 @@ class StoreServer::Impl final : public StoreServer, public FrameServer::Handler 
     pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms)});
     server_.acceptor().SetJobSize(request.size);
     const std::string& peer = server_.client(id).stream.peer_name();
-    const auto outcome = rendezvous_.Arrive(id, std::move(request), peer, Now());
-    if (outcome) Deliver(*outcome);
+    const std::uint64_t send_limit = request.send_limit;
+    auto outcome = rendezvous_.Arrive(id, std::move(request), peer, Now());
+    if (outcome && std::holds_alternative<RendezvousReply>(outcome->reply)) {
+      for (const auto& part : PlanReplies(std::move(*outcome), send_limit)) Deliver(part);
+    } else if (outcome) {
+      Deliver(*outcome);
+    }
     return Status::Ok();
   }
 

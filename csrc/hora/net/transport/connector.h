@@ -74,6 +74,7 @@ class Connector {
 
   static Result<std::unique_ptr<Connector>> Listen(const TcpTransportOptions& options);
   std::vector<SocketAddress> addresses() const { return acceptor_->addresses(); }
+  Acceptor& acceptor() { return *acceptor_; }
 
   // Call once, before the methods below. Until then, dialers wait in the kernel's backlog.
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,

@@ -59,6 +59,11 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
 
   const std::vector<SocketAddress>& addresses() const override { return addresses_; }
 
+  Acceptor& AcceptorBeforeBegin() override {
+    Check(!has_begun_.load(), "the transport's thread owns the listeners after Begin");
+    return connector_->acceptor();
+  }
+
   void Begin(std::uint64_t generation, std::vector<std::vector<SocketAddress>> addresses_by_rank,
              std::vector<std::string> hosts_by_rank,
              std::vector<std::vector<SocketAddress>> alternatives_by_rank) override {

@@ -11,6 +11,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/thread_pool.h"
+#include "hora/net/acceptor.h"
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/job_key.h"
 #include "hora/net/socket/address.h"
@@ -58,6 +59,10 @@ class TcpTransport : public Transport {
 
   // Returns the addresses of the listeners; `bind` comes first.
   virtual const std::vector<SocketAddress>& addresses() const = 0;
+
+  // Returns the listeners, at which the caller may accept its own connections until Begin. A peer
+  // whose connection is dropped then dials again.
+  virtual Acceptor& AcceptorBeforeBegin() = 0;
 
   // Sets the addresses of all ranks. Call once, with a nonzero generation, before any message.
   // Connections from other generations are rejected. The host names are for warnings. A

@@ -97,21 +97,52 @@ std::string FindMismatch(const std::vector<RankRecord>& records, const RankRecor
   return "";
 }
 
+// Every rank reads the lists of a job description, so they are encoded as pairs of a first value
+// and a count. The values of a pair grow by `step`.
+std::vector<int> EncodeProgressions(const std::vector<int>& values, int step) {
+  std::vector<int> pairs;
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    if (i == 0 || values[i] != values[i - 1] + step) pairs.insert(pairs.end(), {values[i], 0});
+    ++pairs.back();
+  }
+  return pairs;
+}
+
+// Returns false if the field is absent or malformed, or describes more than kMaxSize values.
+bool ReadProgressions(const JsonObject& json, std::string_view name, int step,
+                      std::vector<int>& values) {
+  std::vector<int> pairs;
+  if (!json.Read(name, pairs) || pairs.size() % 2 != 0) return false;
+  for (std::size_t pair = 0; pair < pairs.size(); pair += 2) {
+    const int first = pairs[pair];
+    const int count = pairs[pair + 1];
+    if (first < 0 || first > kMaxSize || count < 1 || count > kMaxSize - std::ssize(values)) {
+      return false;
+    }
+    for (int i = 0; i < count; ++i) values.push_back(first + i * step);
+  }
+  return true;
+}
+
 }  // namespace
 
 std::string JobDescription::ToJson() const {
   JsonObject json;
-  json.Set("job_id", job_id).Set("name", rendezvous).Set("store", store).Set("sizes", sizes);
+  json.Set("job_id", job_id).Set("name", rendezvous).Set("store", store);
+  json.Set("size_runs", EncodeProgressions(sizes, /*step=*/0));
+  json.Set("host_runs", EncodeProgressions(hosts, /*step=*/1));
   if (!key.empty()) json.Set("key", key);
-  return json.Set("hosts", hosts).Set("check", key_check).ToString();
+  return json.Set("check", key_check).ToString();
 }
 
 Result<JobDescription> JobDescription::FromJson(std::string_view text) {
   const std::optional<JsonObject> json = JsonObject::Parse(text);
   JobDescription job;
   if (json && json->Read("job_id", job.job_id) && json->Read("name", job.rendezvous) &&
-      json->Read("store", job.store) && json->Read("sizes", job.sizes) &&
-      json->Read("check", job.key_check) && json->Read("hosts", job.hosts) && !job.sizes.empty() &&
+      json->Read("store", job.store) &&
+      ReadProgressions(*json, "size_runs", /*step=*/0, job.sizes) &&
+      json->Read("check", job.key_check) &&
+      ReadProgressions(*json, "host_runs", /*step=*/1, job.hosts) && !job.sizes.empty() &&
       std::ranges::min(job.sizes) > 0 &&
       std::accumulate(job.sizes.begin(), job.sizes.end(), std::int64_t{0}) <= kMaxSize) {
     json->Read("key", job.key);
