@@ -51,6 +51,7 @@ class Options:
     process_set: int  # accepts a ProcessSet or its id
     splits: list[int] | None  # alltoall: rows for each rank of the set; None splits evenly
     priority: int
+    is_bucket: bool  # of GPU gradients, which is never fused with another operation
     compression: CodecParams
     def __init__(
         self,
@@ -64,6 +65,7 @@ class Options:
         process_set: _ProcessSet | int = 0,
         splits: list[int] | None = None,
         priority: int = 0,
+        is_bucket: bool = False,
         compression: CodecParams = ...,
     ) -> None: ...
 
@@ -855,14 +857,19 @@ class GradientSender:
         options: Options,
         checksum: Callable[[Any], int],
         has_aliases: Callable[[Any], bool],
+        clone_all: Callable[[list[Any]], list[Any]],
+        copy_all: Callable[[list[Any], list[Any]], None],
         defer_copy: Callable[[Any, CopyTask], bool],
     ) -> None: ...
     def set_route(self, index: int, key: str, is_direct: bool, overlap: Overlap) -> None: ...
     def send_remaining(self) -> bool:
         """Submits the plain gradients. Returns False if the caller must submit others."""
-    def take(self, index: int, overlap: Overlap) -> Any:
-        """Marks a gradient as sent by the caller, and returns the tensor to reduce in place."""
-    def flush(self) -> None: ...  # starts the open bucket, and skips the batching delay
+    def set_buckets(self, buckets: Sequence[tuple[str, Sequence[int]]]) -> None:
+        """Replaces the buckets: the name of each one's operation, and its gradients."""
+    def has_partly_sent_bucket(self) -> bool: ...
+    def take(self, indices: Sequence[int], overlap: Overlap) -> list[Any]:
+        """Marks gradients as sent by the caller, and returns the tensors to reduce in place."""
+    def flush(self) -> None: ...  # skips the batching delay
     def separate(self, others: Sequence[GradientRecords]) -> None:
         """Gives new memory to each gradient that overlaps another, here or in ``others``."""
     def copies(self) -> list[int]: ...  # the gradients whose copies are in flight
@@ -893,7 +900,6 @@ class GradientCollector:
         self,
         passes: int,
         counts_passes: bool,
-        uses_buckets: bool,
         on_gradient: Callable[[int], None] | None,
     ) -> None: ...
     def set_parameter(self, index: int, parameter: Any) -> None: ...  # replaces or appends it

@@ -55,6 +55,13 @@ def count_work() -> Counter[str]:
     return Counter(nccl_calls=calls, host_waits=waits.value, bytes_to_host=nbytes.value)
 
 
+def count_queries() -> int:
+    """Returns how often this process has asked whether an event or a stream is done."""
+    queries = ctypes.c_uint64()
+    _library().simulator_count_queries(ctypes.byref(queries))
+    return queries.value
+
+
 def hold(stream: torch.cuda.Stream) -> None:
     """Enqueues a kernel that runs until ``release``. The host runs ahead meanwhile."""
     _library().simulator_hold(_handle(stream))

@@ -52,6 +52,10 @@ void simulator_count_work(std::uint64_t* host_waits, std::uint64_t* bytes_to_hos
   });
 }
 
+void simulator_count_queries(std::uint64_t* queries) {
+  Simulator::Call(__func__, [&](Simulator& simulator) { *queries = simulator.queries; });
+}
+
 void simulator_set_device_lost(bool is_lost) {
   Simulator::Call(__func__, [&](Simulator& simulator) {
     simulator.sticky_error = is_lost ? cudaErrorECCUncorrectable : cudaSuccess;

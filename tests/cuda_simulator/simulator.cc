@@ -239,6 +239,7 @@ bool Simulator::Query(Marker& marker) {
   if (marker.capture != nullptr) {
     FailCapture(*marker.capture, cudaErrorCapturedEvent, "queries captured work");
   }
+  ++queries;
   if (blocks_queries && !HasRun(marker)) Synchronize(marker);
   if (host_clock_.Includes(marker.position)) return true;
   if (!HasRun(marker)) return false;

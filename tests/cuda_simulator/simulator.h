@@ -137,6 +137,7 @@ class Simulator {
   cudaError_t sticky_error = cudaSuccess;       // returned by every call
   std::size_t max_allocation_bytes = SIZE_MAX;  // of device memory
   bool blocks_queries = false;                  // a query waits for unfinished work
+  std::uint64_t queries = 0;                    // of events and streams
   std::uint64_t host_waits = 0;                 // synchronizing calls
   std::uint64_t bytes_to_host = 0;              // copied from device memory
 

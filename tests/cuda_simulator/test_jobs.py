@@ -126,6 +126,30 @@ def test_self_test_passes_although_nccl_starts_slowly():
     parts = json.loads(result.stdout)["parts"]
     assert {part["state"] for part in parts.values()} == {"passed"}
     assert parts.keys() >= {"mixed precision", "a late rank"}
+    assert re.search(r"a training step in [\d.]+ ms, with DDP in [\d.]+ ms", result.stdout)
+
+
+def test_gpu_is_polled_rarely_while_no_thread_waits():
+    script = """
+import time, torch, cuda_simulator, hora.torch as hvd
+
+hvd.init()
+values = torch.ones(4, device=hvd.set_device())
+hvd.allreduce_(values)
+with cuda_simulator.held(torch.cuda.current_stream()):
+    handle = hvd.allreduce_async_(values)
+    hvd.barrier()
+    start, before = time.monotonic(), cuda_simulator.count_queries()
+    time.sleep(0.5)  # the length of the measurement
+    rate = (cuda_simulator.count_queries() - before) / (time.monotonic() - start)
+while not handle.done():  # completes without a waiting thread
+    time.sleep(0.01)
+if hvd.rank() == 0:
+    print(rate)
+"""
+    result = run(script, "horarun", "-np", "2", "--no-prefix", HORA_GPU_ASYNC_COMPLETION="0")
+    assert result.returncode == 0, result.stderr
+    assert float(result.stdout) < 600  # a few queries every 10 ms
 
 
 # --- Killed ranks ---

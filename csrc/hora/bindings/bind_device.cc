@@ -41,9 +41,6 @@ class ExternalLaunches {
     };
     while (!try_begin()) {
       if (PyErr_CheckSignals() != 0) throw py::error_already_set();
-      if (!HasEngine()) continue;
-      // Gradients that wait in a bucket may have reserved the lock.
-      for (const auto& set : CurrentEngine()->Sets()) set->ReleaseBucket();
     }
     const Status status = lock_->OrderAfterLastLaunch(*runtime_, StreamOf(stream));
     if (!status.ok()) lock_->EndExternal(*runtime_, nullptr);

@@ -43,16 +43,20 @@ void BindSender(py::module_& module) {
       .value("COPY", Overlap::kCopy)
       .value("IN_PLACE", Overlap::kInPlace);
   const auto make = [](std::shared_ptr<GradientRecords> records, py::handle options,
-                       py::object checksum, py::object has_aliases, py::object defer_copy) {
+                       py::object checksum, py::object has_aliases, py::object clone_all,
+                       py::object copy_all, py::object defer_copy) {
     return std::make_shared<GradientSender>(std::move(records), OptionsOf(options),
                                             GradientQueries{.checksum = std::move(checksum),
                                                             .has_aliases = std::move(has_aliases),
-
+                                                            .clone_all = std::move(clone_all),
+                                                            .copy_all = std::move(copy_all),
                                                             .defer_copy = std::move(defer_copy)});
   };
   py::class_<GradientSender, std::shared_ptr<GradientSender>>(module, "GradientSender")
       .def(py::init(make), py::arg("records"), py::arg("options"), py::arg("checksum"),
-           py::arg("has_aliases"), py::arg("defer_copy"))
+           py::arg("has_aliases"), py::arg("clone_all"), py::arg("copy_all"), py::arg("defer_copy"))
+      .def("set_buckets", &GradientSender::SetBuckets)
+      .def("has_partly_sent_bucket", &GradientSender::HasPartlySentBucket)
       .def("set_route", &GradientSender::SetRoute)
       .def("send_remaining", &GradientSender::SendRemaining)
       .def("take", &GradientSender::Take)
@@ -80,18 +84,16 @@ void BindCollector(py::module_& module) {
                            .on_foreign = std::move(on_foreign)});
   };
   const auto configure = [](GradientCollector& collector, int passes, bool counts_passes,
-                            bool uses_buckets, py::object on_gradient) {
-    collector.Configure({.passes = passes,
-                         .counts_passes = counts_passes,
-                         .uses_buckets = uses_buckets,
-                         .on_gradient = std::move(on_gradient)});
+                            py::object on_gradient) {
+    collector.Configure(
+        {.passes = passes, .counts_passes = counts_passes, .on_gradient = std::move(on_gradient)});
   };
   py::class_<GradientCollector, std::shared_ptr<GradientCollector>>(module, "GradientCollector")
       .def(py::init(make), py::arg("records"), py::arg("sender"), py::arg("on_first_pass"),
            py::arg("on_first_ready"), py::arg("on_ready"), py::arg("on_further_pass"),
            py::arg("on_foreign"))
       .def("configure", configure, py::arg("passes"), py::arg("counts_passes"),
-           py::arg("uses_buckets"), py::arg("on_gradient"))
+           py::arg("on_gradient"))
       .def("set_parameter", &GradientCollector::SetParameter)
       .def("set_view", &GradientCollector::SetView)
       .def("hook", &MakeHook)

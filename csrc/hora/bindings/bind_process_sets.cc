@@ -21,7 +21,6 @@ namespace {
 namespace py = pybind11;
 
 std::vector<Engine::SetPlan> Plan(const std::vector<std::vector<int>>& sets) {
-  CurrentEngine()->global().ReleaseBucket();  // its reservations would block the new sets
   return ValueOrRaise(CurrentEngine()->PlanProcessSets(sets));
 }
 

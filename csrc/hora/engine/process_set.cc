@@ -101,7 +101,7 @@ void ProcessSet::SetLabels(GroupLabels labels) {
   labels_ = std::move(labels);
 }
 
-Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait, bool in_bucket) {
+Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   Start();
   Status status = CheckSubmission(entry, options_.rank, size(), options_.global_ranks);
   const Request& request = entry.request;
@@ -114,7 +114,7 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait, bool in_bucket) {
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
   const bool is_direct = entry.handle->times().is_direct = loop_.IsDirect(entry);
   entry.handle->set_bulk(!is_direct && WillBeBulk(request.params, bytes, options_.tunables.tuning));
-  status = queue_.Push(std::move(entry), in_bucket);
+  status = queue_.Push(std::move(entry));
   // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
   if (!status.ok()) entry.handle->set_reservation(nullptr);
   // The error of a closed queue already names its process set.
@@ -122,15 +122,11 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait, bool in_bucket) {
   // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
   if (!status.ok()) return is_direct && ReceiveAfterFailure(entry) ? Status::Ok() : status;
   const bool will_be_seen =
-      will_wait || (in_bucket && !queue_.has_fresh()) || loop_.DefersSubmissions() ||
+      will_wait || loop_.DefersSubmissions() ||
       (collecting_.load() &&
        queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_, transport_).bytes);
   if (!will_be_seen) bell().Ring(/*urgent=*/true);
   return Status::Ok();
-}
-
-void ProcessSet::ReleaseBucket() {
-  if (queue_.ReleaseBucket()) bell().Ring(/*urgent=*/true);
 }
 
 // A torch.distributed group cannot know the other groups of the program, so it reserves nothing.
@@ -177,7 +173,6 @@ void ProcessSet::Flush() {
 
 WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline, TimePoint now) {
   if (handle.done()) return WakeReason::kWoken;
-  queue_.ReleaseBucket(&handle);
   OperationTimes& times = handle.times();
   times.awaited.Set(now);
   BlockedTime& blocked = ProcessAccount::Instance().blocked;
@@ -332,9 +327,9 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
     if (worked || runs) continue;
     const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
     depth = is_pending ? Sleep::kBackup : Sleep::kIdle;
-    const Duration longest = loop_.is_backed_up() ? kPollInterval
-                             : watching_          ? kDevicePollInterval
-                                                  : kMaxSleep;
+    Duration longest = watching_ ? kDevicePollInterval : kMaxSleep;
+    if (bulk_.awaits_device()) longest = BulkLane::kUnawaitedPollInterval;
+    if (loop_.is_backed_up()) longest = std::min(longest, kPollInterval);
     // A tick that has passed belongs to the polling thread, which wakes this one when it leaves.
     const TimePoint now = Now();
     const TimePoint until = std::min(tick > now ? tick : now + kPollInterval, now + longest);

@@ -71,9 +71,7 @@ class ProcessSet {
 
   // Validates and enqueues the entry. The first GPU entry selects the rank's GPU. `will_wait` means
   // that the caller calls Wait next, so no thread is woken. A broadcast's root is a group rank.
-  // `in_bucket` is passed to TensorQueue::Push. Waiting for the entry also releases its bucket.
-  Status Submit(TensorEntry&& entry, bool will_wait, bool in_bucket = false);
-  void ReleaseBucket();
+  Status Submit(TensorEntry&& entry, bool will_wait);
 
   // Ends the batching delay, so that submitted operations start at once. On one host, does nothing
   // if no core is idle, because the next waiting thread then does the work more cheaply.

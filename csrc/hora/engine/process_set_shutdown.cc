@@ -179,7 +179,6 @@ bool ProcessSet::IsBusy() const {
 
 // Finishes this rank's submissions, which peers may already be executing.
 void ProcessSet::FinishWork(TimePoint deadline) {
-  queue_.ReleaseBucket();
   for (TimePoint now = Now(); HasWorkToFinish() && now < deadline; now = Now()) {
     const TimePoint until = NextCancellationCheck(deadline);
     handoffs_.Run(this, until, now, [this, until] { return WorkUntilIdle(until); });

@@ -120,6 +120,9 @@ class Planner {
       ForEachCount(ResponseOf(member), member.tensor, size_,
                    [&](int, std::uint64_t count) { bytes += count; });
     }
+    if (ResponseOf(unit.front()).params.is_bucket()) {
+      return Append(StartBatch(unit.front()), unit, agreed_, size_);
+    }
     OpenBatch* matching = nullptr;
     for (OpenBatch& batch : open_) {
       if (Fusable(plan_[batch.index], unit.front())) matching = &batch;

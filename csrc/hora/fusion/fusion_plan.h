@@ -42,7 +42,7 @@ std::int64_t RowCountOf(const Response& response, std::uint32_t tensor, int rank
 // The members of a batch have the same absent ranks and the same parameters, except for the shape
 // and, in a broadcast, the dtype. A batch holds at most `threshold_bytes` (0 disables fusion),
 // unless a single unit is larger. A unit is a tensor, or a group's tensors of one dtype, and is
-// never split. Barrier, join and alltoall never fuse.
+// never split. Barrier, join, alltoall and buckets (see kBucketCall) never fuse.
 std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes);
 

@@ -64,7 +64,7 @@ void MoveToPrivateMemory(TensorEntry& entry) {
 
 }  // namespace
 
-Status TensorQueue::Push(TensorEntry&& entry, bool in_bucket) {
+Status TensorQueue::Push(TensorEntry&& entry) {
   const TimePoint now = CoarseNow();
   const bool is_call = entry.call.number != 0;
   if (is_call) entry.call.footprint = FootprintOf(entry);
@@ -78,13 +78,12 @@ Status TensorQueue::Push(TensorEntry&& entry, bool in_bucket) {
                  CalledOperation(request.params.kind, request.params.call), request.name);
   }
   entry.pending.since = newest_ = std::max(now, newest_ + Duration(1));
-  if (request.params.kind == OpKind::kJoin) ReleaseBucketLocked();
   if (request.params.kind == OpKind::kJoin && !successors_.empty()) {
     deferred_join_ = std::move(entry);
     joined_ = true;
     return Status::Ok();
   }
-  if ((!is_call || deferred_.empty()) && TryInsert(entry, in_bucket)) return Status::Ok();
+  if ((!is_call || deferred_.empty()) && TryInsert(entry)) return Status::Ok();
   if (!is_call) {
     if (TryDeferByName(entry)) return Status::Ok();
     return Error(StatusCode::kInvalidArgument,
@@ -101,7 +100,7 @@ TensorEntry* TensorQueue::FindLocked(const std::string& name) {
   return found == entries_.end() ? nullptr : &found->second;
 }
 
-bool TensorQueue::TryInsert(TensorEntry& entry, bool in_bucket) {
+bool TensorQueue::TryInsert(TensorEntry& entry) {
   const auto conflicts = [&](const TensorEntry* earlier) {
     return earlier->call.footprint.ConflictsWith(entry.call.footprint);
   };
@@ -115,42 +114,11 @@ bool TensorQueue::TryInsert(TensorEntry& entry, bool in_bucket) {
     memory_users_.push_back(pending);
   }
   pending_count_.store(entries_.size(), kRelaxed);
-  if (!in_bucket) {
-    MakeFresh({&pending, 1});
-    return true;
-  }
-  bucket_.push_back(pending);
-  has_bucket_.store(true, kRelaxed);
-  bucket_bytes_ += pending->input_bytes();
-  if (bucket_bytes_ >= kBucketBytes) ReleaseBucketLocked();
-  return true;
-}
-
-void TensorQueue::MakeFresh(std::span<TensorEntry* const> entries) {
-  for (TensorEntry* const entry : entries) {
-    fresh_.push_back(entry);
-    fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + entry->input_bytes(), kRelaxed);
-    if (!entry->handle->is_bulk()) has_fresh_urgent_.store(true, kRelaxed);
-  }
+  fresh_.push_back(pending);
+  fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + pending->input_bytes(), kRelaxed);
+  if (!pending->handle->is_bulk()) has_fresh_urgent_.store(true, kRelaxed);
   fresh_count_.store(fresh_.size());
-}
-
-bool TensorQueue::ReleaseBucket(const Handle* handle) {
-  if (!has_bucket_.load(kRelaxed)) return false;
-  const MutexLock lock(mutex_);
-  const auto matches = [&](const TensorEntry* entry) {
-    return handle == nullptr || entry->handle.get() == handle;
-  };
-  if (std::ranges::none_of(bucket_, matches)) return false;
-  ReleaseBucketLocked();
   return true;
-}
-
-void TensorQueue::ReleaseBucketLocked() {
-  MakeFresh(bucket_);
-  bucket_.clear();
-  bucket_bytes_ = 0;
-  has_bucket_.store(false, kRelaxed);
 }
 
 bool TensorQueue::TryDeferByName(TensorEntry& entry) {
@@ -292,8 +260,6 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   entries_.clear();
   memory_users_.clear();
   deferred_.clear();
-  bucket_.clear();
-  ReleaseBucketLocked();
   fresh_.clear();
   fresh_bytes_.store(0, kRelaxed);
   has_fresh_urgent_.store(false, kRelaxed);

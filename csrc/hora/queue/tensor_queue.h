@@ -37,8 +37,6 @@ struct PendingOperation {
 // entries. No call but Detach and Drain blocks for longer than a lookup.
 class TensorQueue {
  public:
-  static constexpr std::size_t kBucketBytes = 25u << 20;  // the default of DistributedDataParallel
-
   // Returns kInvalidArgument if the name is in use or this rank has a pending join. After Close,
   // returns the status given to Close.
   //
@@ -50,14 +48,7 @@ class TensorQueue {
   // An operation with a generated name is deferred until the earlier ones with that name have been
   // removed, so that it cannot match one of them on another rank. So is any operation that has the
   // name of a detached one. A join follows all of these.
-  //
-  // With `in_bucket`, Drain omits the entry until its bucket is released: when the bucket holds
-  // kBucketBytes, before a join, or by ReleaseBucket. Ranks that submit in the same order therefore
-  // fuse the same entries, whatever their timing.
-  Status Push(TensorEntry&& entry, bool in_bucket = false);
-  // Releases the bucket if it has an entry with this handle, or any entry if `handle` is null.
-  // Returns whether it did.
-  bool ReleaseBucket(const Handle* handle = nullptr);
+  Status Push(TensorEntry&& entry);
 
   // Appends the entries pushed since the last call to `fresh`. They stay valid and unchanged until
   // they are removed. Calls their `write_input` without the lock.
@@ -104,9 +95,7 @@ class TensorQueue {
   void TakeFresh(std::vector<TensorEntry*>& fresh);
   // TryInsert leaves `entry` unchanged if its name or, for a call, its memory is in use.
   TensorEntry* FindLocked(const std::string& name) HORA_REQUIRES(mutex_);
-  bool TryInsert(TensorEntry& entry, bool in_bucket = false) HORA_REQUIRES(mutex_);
-  void MakeFresh(std::span<TensorEntry* const> entries) HORA_REQUIRES(mutex_);
-  void ReleaseBucketLocked() HORA_REQUIRES(mutex_);
+  bool TryInsert(TensorEntry& entry) HORA_REQUIRES(mutex_);
   bool TryDeferByName(TensorEntry& entry) HORA_REQUIRES(mutex_);
   void InsertSuccessorOf(const TensorEntry& removed) HORA_REQUIRES(mutex_);
   void InsertDeferred() HORA_REQUIRES(mutex_);
@@ -116,8 +105,6 @@ class TensorQueue {
   mutable Mutex mutex_;
   std::unordered_map<std::string, TensorEntry> entries_ HORA_GUARDED_BY(mutex_);  // by name
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(mutex_);
-  std::vector<TensorEntry*> bucket_ HORA_GUARDED_BY(mutex_);  // in entries_, and not yet fresh
-  std::size_t bucket_bytes_ HORA_GUARDED_BY(mutex_) = 0;
   // The calls in entries_ that may still use the caller's memory, oldest first.
   std::vector<const TensorEntry*> memory_users_ HORA_GUARDED_BY(mutex_);
   std::deque<TensorEntry> deferred_ HORA_GUARDED_BY(mutex_);  // empty if entries_ is
@@ -132,7 +119,6 @@ class TensorQueue {
   std::atomic<std::size_t> fresh_count_{0};
   std::atomic<std::size_t> fresh_bytes_{0};
   std::atomic<bool> has_fresh_urgent_{false};
-  std::atomic<bool> has_bucket_{false};
   std::atomic<std::size_t> pending_count_{0};
   std::atomic<std::size_t> early_count_{0};
   std::atomic<std::uint64_t> last_named_call_{0};

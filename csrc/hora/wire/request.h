@@ -27,6 +27,10 @@ struct TensorSpec {
 // Every join uses this reserved name, so a rank has at most one pending join.
 inline constexpr std::string_view kJoinName = "join.noname";
 
+// The OpParams::call of a bucket of GPU gradients. A bucket is never fused: its NCCL call would
+// otherwise wait for the gradients of a later bucket, and its rounding would depend on timing.
+inline constexpr std::string_view kBucketCall = "allreduce(bucket)";
+
 // The parameters that must match on all ranks. The first dimension of an allgather or alltoall may
 // differ, so their shapes store 0 there. Allgather rows and equal alltoall splits are negotiated
 // (Request::first_dims); unequal splits are exchanged at execution.
@@ -52,6 +56,7 @@ struct OpParams {
   // Distinguishes calls that run as the same kind of operation.
   std::string call;
 
+  bool is_bucket() const { return call == kBucketCall; }
   bool is_adasum() const { return kind == OpKind::kAllreduce && reduce_op == ReduceOp::kAdasum; }
   std::size_t tensor_count() const { return 1 + rest.size(); }
   DType dtype_of(std::size_t tensor) const { return tensor == 0 ? dtype : rest[tensor - 1].dtype; }

@@ -76,10 +76,12 @@ TEST_F(NcclBlockingTest, DeadRankInterruptsBlockedLaunchAndUnblocksStream) {
   auto call_result = std::async(std::launch::async, [&] { return EnqueueSum(0); });
   EXPECT_TRUE(Eventually([&] { return control_.operations == operations + 2; }));
   EXPECT_TRUE(ranks_[0]->Check().ok()) << "Check does not block";
+  const int device_selections = threads_;
   peer_died_ = true;
   ExpectError(call_result.get(), StatusCode::kPeerFailed, {"rank 13 has died"});
   EXPECT_TRUE(AwaitStream(0).ok());
   EXPECT_TRUE(HaveAborted(1));
+  EXPECT_EQ(threads_, device_selections) << "any CUDA call may block until the abort";
 }
 
 TEST_F(NcclBlockingTest, DeadRankUnblocksStreamWithoutACaller) {

@@ -104,6 +104,13 @@ TEST(SplitByResponse, YieldsTheBatchOfEachResponse) {
   EXPECT_EQ(parts[1].params, plan[0].params);
 }
 
+TEST(PlanFusion, FusesOtherOperationsAroundBuckets) {
+  Response bucket = GroupOf({{DType::kFloat32, {2}}, {DType::kFloat32, {3}}});
+  bucket.params.call = kBucketCall;
+  EXPECT_EQ(Members({Reduction(1), bucket, bucket, Reduction(1)}, 1024),
+            (std::vector<std::vector<std::uint32_t>>{{0, 3}, {1, 1}, {2, 2}}));
+}
+
 TEST(PlanFusion, SkipsErrorsAndDoesNotFuseBarriers) {
   std::vector<Response> responses{Reduction(1), Barrier(), Reduction(1), Barrier(), Reduction(1)};
   responses[2].error = Status(StatusCode::kMismatch, "shapes differ");

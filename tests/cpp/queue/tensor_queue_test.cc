@@ -63,40 +63,6 @@ TEST(TensorQueue, DrainWritesEachInputOnceAndWithoutTheLock) {
   EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"a", "b"}));
 }
 
-TensorEntry Gradient(const std::string& name, std::size_t bytes) {
-  TensorEntry entry = Entry(name);
-  entry.input.dtype = DType::kUInt8;
-  entry.input.shape = {static_cast<std::int64_t>(bytes)};
-  return entry;
-}
-
-TEST(TensorQueue, ReleasesABucketWhenItIsFull) {
-  TensorQueue queue;
-  ASSERT_TRUE(queue.Push(Gradient("a", TensorQueue::kBucketBytes - 1), true).ok());
-  EXPECT_FALSE(queue.has_fresh());
-  ASSERT_TRUE(queue.Push(Entry("other")).ok());
-  ASSERT_TRUE(queue.Push(Gradient("b", 1), true).ok());
-  ASSERT_TRUE(queue.Push(Gradient("c", 1), true).ok());
-  std::vector<TensorEntry*> fresh;
-  queue.Drain(fresh);
-  EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"other", "a", "b"}));
-  EXPECT_EQ(queue.pending(), 4u);
-}
-
-TEST(TensorQueue, ReleasesABucketForItsOwnHandlesAndBeforeAJoin) {
-  TensorQueue queue;
-  TensorEntry first = Gradient("a", 1);
-  const std::shared_ptr<Handle> handle = first.handle;
-  ASSERT_TRUE(queue.Push(std::move(first), true).ok());
-  EXPECT_FALSE(queue.ReleaseBucket(Entry("other").handle.get()));
-  EXPECT_TRUE(queue.ReleaseBucket(handle.get()));
-  ASSERT_TRUE(queue.Push(Gradient("b", 1), true).ok());
-  ASSERT_TRUE(queue.Push(Join("join")).ok());
-  std::vector<TensorEntry*> fresh;
-  queue.Drain(fresh);
-  EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"a", "b", "join"}));
-}
-
 TEST(TensorQueue, DefersCallsInOrderUntilTheirNamesAreFree) {
   TensorQueue queue;
   std::uint64_t number = 0;

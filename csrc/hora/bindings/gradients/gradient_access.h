@@ -14,6 +14,9 @@ namespace hora::bindings {
 struct GradientQueries {
   pybind11::object checksum;     // (gradient) -> 32 bits, for any layout
   pybind11::object has_aliases;  // (gradient) -> whether another tensor shares its storage
+  // The next two take lists of tensors, and need few allocations and launches for any number.
+  pybind11::object clone_all;  // (tensors) -> their copies
+  pybind11::object copy_all;   // (targets, sources)
   // (parameter, task) -> whether the CopyTask may wait. It then runs before the script continues.
   pybind11::object defer_copy;
 };

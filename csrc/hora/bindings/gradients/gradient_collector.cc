@@ -56,7 +56,6 @@ void GradientCollector::OnGradient(std::size_t index) {
   records_->RecordReady(index, std::move(gradient), is_in_view);
   if (++ready_ == 1) callbacks_.on_first_ready();
   if (sender_->overlap(index) == Overlap::kNone) return;
-  const BucketScope buckets(settings_.uses_buckets);
   const SpeculativeScope speculation(sender_->overlap(index) == Overlap::kCopy);
   if (!sender_->SendFromHook(index)) callbacks_.on_ready(index);
   // The backward pass is probably over once it has produced as many gradients as the previous one.

@@ -25,7 +25,6 @@ struct CollectorCallbacks {
 struct CollectorSettings {
   int passes = 1;             // backward passes per optimizer step
   bool counts_passes = true;  // if false, no gradient becomes ready
-  bool uses_buckets = true;   // GPU gradients start in buckets, in the order of their hooks
   // Unless None, called with the index after every backward pass. It may replace the gradient.
   pybind11::object on_gradient = pybind11::none();
 };

@@ -1,5 +1,7 @@
 #include "hora/bindings/gradients/gradient_sender.h"
 
+#include <pybind11/stl.h>
+
 #include <algorithm>
 #include <utility>
 
@@ -56,41 +58,55 @@ void GradientSender::SetRoute(std::size_t index, std::string key, bool is_direct
   slot.overlap = overlap;
 }
 
+void GradientSender::SetBuckets(std::vector<std::pair<std::string, Indices>> buckets) {
+  buckets_.clear();
+  for (Slot& slot : slots_) slot.bucket.reset();
+  for (auto& [key, members] : buckets) {
+    for (const std::size_t index : members) slots_.at(index).bucket = buckets_.size();
+    buckets_.push_back({std::move(key), std::move(members)});
+  }
+}
+
 bool GradientSender::SendFromHook(std::size_t index) {
+  Slot& slot = slots_.at(index);
+  slot.has_hook_run = true;
+  if (slot.overlap == Overlap::kInPlace) hook_streams_.Add(GradientOf(records_->parameter(index)));
   // Flush needs the set even if the caller submits all gradients.
-  return FindSet() && !IsSent(index) && Submit(index, overlap(index));
+  const bool has_set = FindSet();
+  if (!slot.bucket) return has_set && Submit(slot.key, {&index, 1}, slot.overlap);
+  Bucket& bucket = buckets_[*slot.bucket];
+  if (!IsComplete(bucket)) return true;
+  return has_set && slot.overlap == Overlap::kInPlace && SubmitBucket(bucket);
 }
 
 bool GradientSender::SendRemaining() {
   if (!FindSet()) return false;
-  const BucketScope buckets(true);
   bool is_complete = true;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     if (IsSent(index) || !RequiresGrad(records_->parameter(index))) continue;
-    if (!Submit(index, Overlap::kNone)) is_complete = false;
+    const Slot& slot = slots_[index];
+    if (slot.bucket || !Submit(slot.key, {&index, 1}, Overlap::kNone)) is_complete = false;
   }
-  set_->ReleaseBucket();
   return is_complete;
 }
 
-py::object GradientSender::Take(std::size_t index, Overlap overlap) {
-  const py::object gradient = GradientOf(records_->parameter(index));
-  // A member of a group belongs to the script until the whole group is ready.
-  if (overlap == Overlap::kInPlace) {
-    records_->RecordReady(index, gradient, records_->is_in_view(index));
+py::list GradientSender::Take(const Indices& indices, Overlap overlap) {
+  if (overlap == Overlap::kInPlace) JoinHookStreams();
+  std::vector<Flight> flights = Prepare(indices, overlap);
+  py::list operands;
+  for (std::size_t i = 0; i < indices.size(); ++i) {
+    Slot& slot = slots_.at(indices[i]);
+    slot.set = set_;
+    slot.flight = std::move(flights[i]);
+    slot.copy.Finish();
+    slot.state = State::kInFlight;
+    operands.append(slot.flight.operand);
   }
-  Slot& slot = slots_.at(index);
-  slot.set = set_;
-  slot.flight = Prepare(index, gradient, overlap);
-  slot.copy.Finish();
-  slot.state = State::kInFlight;
-  return slot.flight.operand;
+  return operands;
 }
 
 void GradientSender::Flush() {
-  if (set_ == nullptr) return;
-  set_->ReleaseBucket();
-  set_->Flush();
+  if (set_ != nullptr) set_->Flush();
 }
 
 void GradientSender::Separate(const std::vector<std::shared_ptr<GradientRecords>>& others) {
@@ -114,6 +130,17 @@ void GradientSender::Separate(const std::vector<std::shared_ptr<GradientRecords>
       last = user;
     }
   }
+}
+
+bool GradientSender::HasPartlySentBucket() const {
+  const auto is_sent = [this](std::size_t index) { return IsSent(index); };
+  const auto is_missing = [this](std::size_t index) {
+    return !IsSent(index) && RequiresGrad(records_->parameter(index));
+  };
+  return std::ranges::any_of(buckets_, [&](const Bucket& bucket) {
+    return std::ranges::any_of(bucket.members, is_sent) &&
+           std::ranges::any_of(bucket.members, is_missing);
+  });
 }
 
 GradientSender::Indices GradientSender::Copies() const {
@@ -149,6 +176,8 @@ GradientSender::Indices GradientSender::Changed(Overlap overlap) {
 py::dict GradientSender::Deliver(const std::optional<Indices>& indices) {
   py::dict errors;
   py::list reduced;
+  py::list cloned;
+  py::list clones;
   DeviceEvent followed;
   // The last parameters are usually sent first, and get their results while others are in flight.
   for (std::size_t left = indices ? indices->size() : slots_.size(); left > 0; --left) {
@@ -160,12 +189,18 @@ py::dict GradientSender::Deliver(const std::optional<Indices>& indices) {
       errors[py::int_(index)] = ExceptionOf(slot.handle->handle().status());
     }
     if (const py::object gradient = GradientOf(records_->parameter(index)); !gradient.is_none()) {
-      WriteResult(slot, gradient);
+      if (slot.flight.is_clone) {
+        cloned.append(AliasOf(gradient));
+        clones.append(slot.flight.operand);
+      } else if (slot.flight.overlap == Overlap::kCopy && !IsSparse(gradient)) {
+        slot.copy.Deliver(gradient);  // the caller assigns a sparse result, which is a new tensor
+      }
       reduced.append(gradient);
     }
     EndFlight(slot, State::kDelivered);
     records_->Release(index);
   }
+  if (!clones.empty()) queries_.copy_all(cloned, clones);
   // A gradient that stays in flight may share its version counter with these.
   if (!indices) MarkChanged(reduced.ptr(), /*is_group=*/true);
   return errors;
@@ -181,7 +216,10 @@ void GradientSender::Discard(const Indices& indices) {
 }
 
 void GradientSender::Reset() {
+  hook_streams_.Clear();
+  for (Bucket& bucket : buckets_) bucket.ready = 0;
   for (Slot& slot : slots_) {
+    slot.has_hook_run = false;
     if (slot.has_copy_in_flight()) continue;
     if (slot.overlap != Overlap::kCopy) slot.copy.Free();
     EndFlight(slot, State::kUnsent);
@@ -195,54 +233,106 @@ bool GradientSender::FindSet() {
   return set_ != nullptr;
 }
 
-bool GradientSender::Submit(std::size_t index, Overlap overlap) {
-  Slot& slot = slots_.at(index);
-  if (!slot.is_direct) return false;
-  const py::object gradient = GradientOf(records_->parameter(index));
-  std::optional<TensorView> memory = PlainMemory(gradient);
-  // The script may have moved the parameter to a GPU since SetRoute.
-  if (!memory || (overlap == Overlap::kCopy && memory->device.type != DeviceType::kCpu)) {
-    return false;
+bool GradientSender::IsComplete(Bucket& bucket) const {
+  for (; bucket.ready < bucket.members.size(); ++bucket.ready) {
+    const std::size_t index = bucket.members[bucket.ready];
+    if (!slots_[index].has_hook_run && RequiresGrad(records_->parameter(index))) return false;
   }
-  Flight flight = Prepare(index, gradient, overlap);
-  if (overlap == Overlap::kCopy || flight.is_clone) memory = PlainMemory(flight.operand).value();
-  TensorEntry entry;
-  entry.request.name = slot.key;
-  entry.request.params = options_.params;
-  entry.input = *memory;
-  entry.output = std::move(*memory);
-  entry.write_input = slot.copy.Defer(records_->parameter(index), queries_);
-  Result<Submission> submission = SubmitOperation(
-      *set_, std::move(entry),
-      {.options = options_, .operand = flight.operand, .will_wait = overlap == Overlap::kNone});
-  if (!submission) return false;  // Python submits the gradient again and raises the error
-  slot.handle.emplace(set_, std::move(submission->handle), flight.operand, py::none(),
-                      std::move(submission->stream_sync));
-  slot.set = set_;
-  slot.flight = std::move(flight);
-  slot.state = State::kInFlight;
   return true;
 }
 
-GradientSender::Flight GradientSender::Prepare(std::size_t index, const py::object& gradient,
-                                               Overlap overlap) {
-  Flight flight{.overlap = overlap};
-  switch (overlap) {
-    case Overlap::kNone:
-      flight.operand = gradient;
-      break;
-    case Overlap::kCopy:
-      flight.operand = slots_[index].copy.Begin(gradient, queries_);
-      break;
-    case Overlap::kInPlace:
-      flight.addresses = AddressesOf(gradient);
-      // The rest of the backward pass may still read the memory through the other tensor.
-      flight.is_clone = flight.addresses != AddressRange{} && !records_->is_in_view(index) &&
-                        queries_.has_aliases(gradient).cast<bool>();
-      flight.operand = flight.is_clone ? gradient.attr("clone")() : AliasOf(gradient);
-      break;
+bool GradientSender::SubmitBucket(const Bucket& bucket) {
+  Indices trainable;
+  for (const std::size_t index : bucket.members) {
+    if (IsSent(index)) return false;
+    if (RequiresGrad(records_->parameter(index))) trainable.push_back(index);
   }
-  return flight;
+  if (trainable.empty()) return false;
+  JoinHookStreams();
+  return Submit(bucket.key, trainable, Overlap::kInPlace);
+}
+
+// Submits one gradient, or the members of one bucket.
+bool GradientSender::Submit(const std::string& key, std::span<const std::size_t> indices,
+                            Overlap overlap) {
+  const bool is_bucket = slots_.at(indices.front()).bucket.has_value();
+  std::vector<TensorView> memories;
+  for (const std::size_t index : indices) {
+    if (!slots_[index].is_direct || IsSent(index)) return false;
+    std::optional<TensorView> memory = PlainMemory(GradientOf(records_->parameter(index)));
+    if (!memory) return false;
+    // The script may have moved the parameter to or from a GPU since SetRoute.
+    const bool is_cpu = memory->device.type == DeviceType::kCpu;
+    if (is_cpu ? is_bucket : overlap == Overlap::kCopy) return false;
+    memories.push_back(std::move(*memory));
+  }
+  std::vector<Flight> flights = Prepare(indices, overlap);
+  TensorEntry entry;
+  entry.request.name = key;
+  entry.request.params = options_.params;
+  if (is_bucket) entry.request.params.call = kBucketCall;
+  for (std::size_t i = 0; i < indices.size(); ++i) {
+    TensorView& memory = memories[i];
+    if (overlap == Overlap::kCopy || flights[i].is_clone) {
+      memory = PlainMemory(flights[i].operand).value();
+    }
+    if (i == 0) {
+      entry.input = entry.output = memory;
+    } else {
+      entry.request.params.rest.push_back({memory.dtype, memory.shape});
+      entry.rest.push_back({memory, memory});
+    }
+  }
+  entry.write_input =
+      slots_[indices.front()].copy.Defer(records_->parameter(indices.front()), queries_);
+  const Result<Submission> submission = SubmitOperation(*set_, std::move(entry),
+                                                        {.options = options_,
+                                                         .operand = flights.front().operand,
+                                                         .will_wait = overlap == Overlap::kNone});
+  if (!submission) return false;  // Python submits the gradients again and raises the error
+  for (std::size_t i = 0; i < indices.size(); ++i) {
+    Slot& slot = slots_[indices[i]];
+    slot.handle.emplace(set_, submission->handle, flights[i].operand, py::none(),
+                        submission->stream_sync);
+    slot.set = set_;
+    slot.flight = std::move(flights[i]);
+    slot.state = State::kInFlight;
+  }
+  return true;
+}
+
+std::vector<GradientSender::Flight> GradientSender::Prepare(std::span<const std::size_t> indices,
+                                                            Overlap overlap) {
+  std::vector<Flight> flights;
+  std::vector<py::object> aliased;
+  for (const std::size_t index : indices) {
+    const py::object gradient = GradientOf(records_->parameter(index));
+    Flight& flight = flights.emplace_back(Flight{.overlap = overlap, .operand = gradient});
+    if (overlap == Overlap::kCopy) flight.operand = slots_[index].copy.Begin(gradient, queries_);
+    if (overlap != Overlap::kInPlace) continue;
+    // A member of a group or a bucket belongs to the script until all members are ready.
+    const bool is_in_view = records_->is_in_view(index);
+    records_->RecordReady(index, gradient, is_in_view);
+    flight.addresses = AddressesOf(gradient);
+    // The rest of the backward pass may still read the memory through the other tensor.
+    flight.is_clone = flight.addresses != AddressRange{} && !is_in_view &&
+                      queries_.has_aliases(gradient).cast<bool>();
+    flight.operand = AliasOf(gradient);
+    if (flight.is_clone) aliased.push_back(flight.operand);
+  }
+  if (aliased.empty()) return flights;
+  const auto clones = queries_.clone_all(aliased).cast<std::vector<py::object>>();
+  auto clone = clones.begin();
+  for (Flight& flight : flights) {
+    if (flight.is_clone) flight.operand = *clone++;
+  }
+  return flights;
+}
+
+void GradientSender::JoinHookStreams() {
+  if (hook_streams_.has_several() && FindSet()) {
+    hook_streams_.Join(EngineOf(options_.process_set)->device());
+  }
 }
 
 // `followed` is an event that the stream already waits for: the gradients of a batch share one.
@@ -250,15 +340,6 @@ void GradientSender::Wait(Slot& slot, DeviceEvent& followed) {
   if (!slot.handle) return;
   WaitUntilDone(*slot.set, slot.handle->handle());
   followed = slot.handle->FollowOnStream(followed);
-}
-
-// The result of a sparse gradient is a new tensor, which the caller assigns.
-void GradientSender::WriteResult(Slot& slot, py::handle gradient) {
-  if (slot.flight.is_clone) {
-    AliasOf(gradient).attr("copy_")(slot.flight.operand);
-  } else if (slot.flight.overlap == Overlap::kCopy && !IsSparse(gradient)) {
-    slot.copy.Deliver(gradient);
-  }
 }
 
 void GradientSender::EndFlight(Slot& slot, State state) {

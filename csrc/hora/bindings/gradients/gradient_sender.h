@@ -8,12 +8,15 @@
 #include <deque>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "hora/bindings/gradients/gradient_access.h"
 #include "hora/bindings/gradients/gradient_copy.h"
 #include "hora/bindings/gradients/gradient_records.h"
+#include "hora/bindings/gradients/hook_streams.h"
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/ops/options_object.h"
 #include "hora/engine/process_set.h"
@@ -28,7 +31,7 @@ enum class Overlap : std::uint8_t {
 };
 
 // Submits dense, row-major floating-point gradients without running Python code. The caller submits
-// all others, with the tensor that Take returns, and waits for them before Deliver or Discard.
+// all others, with the tensors that Take returns, and waits for them before Deliver or Discard.
 // All methods require the GIL; those that wait release it, and propagate the exceptions of signal
 // handlers.
 class GradientSender {
@@ -41,26 +44,30 @@ class GradientSender {
   GradientSender& operator=(const GradientSender&) = delete;
 
   // Sets how a gradient is sent from now on. `key` names its operation. With `is_direct`, it is
-  // reduced unmodified and ungrouped, so this class may submit it.
+  // reduced unmodified, and alone or in its bucket, so this class may submit it.
   void SetRoute(std::size_t index, std::string key, bool is_direct, Overlap overlap);
   Overlap overlap(std::size_t index) const { return slots_.at(index).overlap; }
+  // Replaces the buckets, each of which is one operation: its name, and its GPU gradients in order.
+  // No gradient of a bucket may be in flight.
+  void SetBuckets(std::vector<std::pair<std::string, Indices>> buckets);
 
-  // Submits a gradient from its hook. Returns false if the caller must handle it.
+  // Submits a gradient from its hook, or the bucket whose last trainable member it is. Returns
+  // false if the caller must handle that gradient or bucket.
   bool SendFromHook(std::size_t index);
-  // Submits the remaining gradients of trainable parameters, in place. The next waiting thread does
-  // the work. Returns false if the caller must handle some of them.
+  // Submits the remaining gradients of trainable parameters, in place, except for buckets. The next
+  // waiting thread does the work. Returns false if the caller must handle some of them.
   bool SendRemaining();
-  // Marks a gradient as sent by the caller, and returns the tensor to reduce in place.
-  pybind11::object Take(std::size_t index, Overlap overlap);
-  // Starts the open bucket of GPU gradients, and skips the batching delay.
-  void Flush();
+  // Marks gradients as sent by the caller, and returns the tensors to reduce in place.
+  pybind11::list Take(const Indices& indices, Overlap overlap);
+  void Flush();  // skips the batching delay
   // Gives new memory to each gradient that overlaps another, so that each can hold its own result.
   // `others` have the unreduced gradients of other optimizers, which keep their memory.
   void Separate(const std::vector<std::shared_ptr<GradientRecords>>& others);
 
   bool IsSent(std::size_t index) const { return slots_.at(index).state != State::kUnsent; }
-  Indices Copies() const;      // the gradients whose copies are in flight
-  Indices LostCopies() const;  // those of them whose process set has ended
+  bool HasPartlySentBucket() const;  // ignores frozen members
+  Indices Copies() const;            // the gradients whose copies are in flight
+  Indices LostCopies() const;        // those of them whose process set has ended
   // Returns the gradients in flight that were sent in this way, and have changed since.
   Indices Changed(Overlap overlap);
 
@@ -86,6 +93,8 @@ class GradientSender {
     std::string key;
     bool is_direct = false;
     Overlap overlap = Overlap::kNone;
+    std::optional<std::size_t> bucket;
+    bool has_hook_run = false;  // since Reset
     State state = State::kUnsent;
     Flight flight;                      // set in kInFlight
     std::optional<BoundHandle> handle;  // set in kInFlight if this class has submitted the operand
@@ -97,17 +106,27 @@ class GradientSender {
     }
   };
 
+  struct Bucket {
+    std::string key;
+    Indices members;
+    std::size_t ready = 0;  // the members before this position are ready or frozen
+  };
+
   bool FindSet();
-  bool Submit(std::size_t index, Overlap overlap);
-  Flight Prepare(std::size_t index, const pybind11::object& gradient, Overlap overlap);
+  bool IsComplete(Bucket& bucket) const;
+  bool SubmitBucket(const Bucket& bucket);
+  bool Submit(const std::string& key, std::span<const std::size_t> indices, Overlap overlap);
+  std::vector<Flight> Prepare(std::span<const std::size_t> indices, Overlap overlap);
+  void JoinHookStreams();
   static void Wait(Slot& slot, DeviceEvent& followed);
-  void WriteResult(Slot& slot, pybind11::handle gradient);
   static void EndFlight(Slot& slot, State state);
 
   const std::shared_ptr<GradientRecords> records_;
   const Options options_;
   const GradientQueries queries_;
-  std::deque<Slot> slots_;           // Python code may append while a method holds a reference
+  std::deque<Slot> slots_;  // Python code may append while a method holds a reference
+  std::vector<Bucket> buckets_;
+  HookStreams hook_streams_;
   std::shared_ptr<ProcessSet> set_;  // cached until Reset
 };
 

@@ -126,6 +126,12 @@ constexpr std::array kKeywords{
     Keyword{"splits", "splits", "a list of integers, or None",
             [](Options& options, PyObject* value) { return FromPython(options.splits, value); },
             [](const Options& options) { return ToPython(options.splits); }},
+    Keyword{"is_bucket", "is_bucket", "a bool",
+            [](Options& options, PyObject* value) {
+              options.params.call = value == Py_True ? kBucketCall : "";
+              return PyBool_Check(value) != 0;
+            },
+            [](const Options& options) { return ToPython(options.params.is_bucket()); }},
     ParamKeyword<&OpParams::priority>("priority", "priority", "a 32-bit integer"),
     ParamKeyword<&OpParams::compression>("compression", "compression", "a hora codec")};
 

@@ -85,8 +85,7 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
     times.is_recorded = true;
     times.created = Now();
   }
-  const bool in_bucket = submission.stream_sync != nullptr && BucketScope::is_active();
-  if (Status status = set.Submit(std::move(entry), args.will_wait, in_bucket); !status.ok()) {
+  if (Status status = set.Submit(std::move(entry), args.will_wait); !status.ok()) {
     return Fail(std::move(status));
   }
   if (auto_name) auto_name->Commit();

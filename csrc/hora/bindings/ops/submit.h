@@ -38,22 +38,6 @@ struct Submission {
 // Nothing is submitted on failure. Requires the GIL. Propagates exceptions from PyTorch.
 Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args);
 
-// While a scope with `is_active` exists, its thread's GPU operations go into buckets; see
-// TensorQueue::Push. A NCCL call costs so much that a gradient should wait for others.
-class BucketScope {
- public:
-  explicit BucketScope(bool is_active) : outer_(std::exchange(is_active_, is_active)) {}
-  ~BucketScope() { is_active_ = outer_; }
-  BucketScope(const BucketScope&) = delete;
-  BucketScope& operator=(const BucketScope&) = delete;
-
-  static bool is_active() { return is_active_; }
-
- private:
-  static inline thread_local bool is_active_ = false;
-  const bool outer_;
-};
-
 // While a scope with `is_active` exists, its thread's operations are speculative; see
 // OperationTimes. The script may run a backward pass that no step follows, on only some ranks.
 class SpeculativeScope {

@@ -25,7 +25,6 @@ Status NcclHandle::Start(std::function<void()> poll) {
 bool NcclHandle::StartThread(void (NcclHandle::*body)()) {
   try {
     StartServiceThread("hora-nccl", [self = shared_from_this(), body] {
-      if (self->set_device_) self->set_device_();
       ((*self).*body)();
       self->ExitThread();
     }).detach();
@@ -62,6 +61,7 @@ void NcclHandle::Poll() {
 }
 
 void NcclHandle::ServeCalls() {
+  if (set_device_) set_device_();
   const auto has_work = [this]() HORA_REQUIRES(mutex_) { return call_ || is_closed(); };
   MutexLock lock(mutex_);
   while (true) {
@@ -132,6 +132,7 @@ void NcclHandle::BeginAbort(const Status& cause) {
   if (call_ && comm_.load() != nullptr) StartThread(&NcclHandle::InterruptCall);
 }
 
+// Makes no CUDA call, because any may block until the abort. NCCL selects the device itself.
 void NcclHandle::InterruptCall() {
   MutexLock lock(mutex_);
   if (changed_.wait_for(lock, kNcclAbortGracePeriod,

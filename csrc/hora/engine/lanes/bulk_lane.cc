@@ -47,6 +47,12 @@ bool IsBulk(const Response& response, int size, const Tuning& tuning) {
   return WillBeBulk(response.params, BytesOf(response, size), tuning);
 }
 
+bool BulkLane::needs_runner() const {
+  if (running_.load()) return false;
+  if (pending_.load() != 0 || is_transferring()) return true;
+  return awaits_device() && (waiters_.load() != 0 || Now() >= next_device_poll_.load());
+}
+
 void BulkLane::Add(Work work) {
   const MutexLock lock(backlog_mutex_);
   backlog_.push_back(std::move(work));
@@ -82,7 +88,7 @@ Status BulkLane::Run(const std::function<bool()>& should_stop,
     }
     const bool waits = status.ok() && awaits_device_.load() && !should_stop();
     if (waits) {
-      status = CompleteFinished(kDeviceWaitSlice);
+      status = CompleteFinished(waiters_.load() != 0 ? kDeviceWaitSlice : Duration{});
       notify();
     }
     running_.store(false);
@@ -96,6 +102,7 @@ Status BulkLane::Run(const std::function<bool()>& should_stop,
 
 Status BulkLane::CompleteFinished(Duration wait) {
   Status status = executor_->CompleteFinished(Now() + wait);
+  next_device_poll_.store(Now() + kUnawaitedPollInterval);
   awaits_device_.store(executor_->awaits_device());
   return status;
 }

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <cstdint>
 #include <deque>
 #include <functional>
@@ -44,6 +45,9 @@ class BulkLane {
     TimePoint began, ended;
   };
 
+  // While no thread waits for an operation, the lane asks the GPU for its results this rarely.
+  static constexpr Duration kUnawaitedPollInterval = std::chrono::milliseconds(10);
+
   // `executor` must have a DeviceLane. If `timed`, timings are recorded for TakeTimings.
   BulkLane(std::unique_ptr<Executor> executor, bool timed)
       : executor_(std::move(executor)), timed_(timed) {}
@@ -51,8 +55,10 @@ class BulkLane {
   void Add(Work work);
 
   // Returns true if there is work and no thread is in Run.
-  bool needs_runner() const { return !idle() && !running_.load(); }
-  bool idle() const { return pending_.load() == 0 && !is_transferring() && !awaits_device_.load(); }
+  bool needs_runner() const;
+  bool idle() const { return pending_.load() == 0 && !is_transferring() && !awaits_device(); }
+  // Returns true if operations complete only once the lane has seen the GPU finish them.
+  bool awaits_device() const { return awaits_device_.load(); }
   // Returns true if work that no longer counts as pending has batches in flight.
   bool is_transferring() const { return is_transferring_.load(); }
   std::size_t pending() const { return pending_.load(); }  // includes the running work
@@ -87,8 +93,9 @@ class BulkLane {
   const bool timed_;
   std::atomic<bool> running_{false};
   mutable std::atomic<int> waiters_{0};
-  std::atomic<bool> awaits_device_{false};    // written with running_mutex_
-  std::atomic<bool> is_transferring_{false};  // written with running_mutex_
+  std::atomic<bool> awaits_device_{false};     // written with running_mutex_
+  std::atomic<bool> is_transferring_{false};   // written with running_mutex_
+  std::atomic<TimePoint> next_device_poll_{};  // written with running_mutex_
   std::optional<Timing> open_timing_ HORA_GUARDED_BY(running_mutex_);
 
   Mutex backlog_mutex_;

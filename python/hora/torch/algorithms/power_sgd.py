@@ -11,9 +11,10 @@ from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.torch.algorithms.tensor_values import is_finite, real_view
 from hora.torch.operations.allreduces import Average, Sum
+from hora.torch.operations.tensor_lists import multiply_all
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.error_feedback import average_residuals
-from hora.torch.optimizer.reducer.weighted_average import MeanWeight, multiply
+from hora.torch.optimizer.reducer.weighted_average import MeanWeight
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
 
@@ -89,7 +90,7 @@ class PowerSGD(Strategy):
         for name, parameter in parameters:
             assert parameter.grad is not None
             parameter.grad = parameter.grad.resolve_conj()
-            multiply(parameter.grad, scale)
+            multiply_all([parameter.grad], scale)
             key = keys[parameter]
             if self._steps > self.warmup and self._should_compress(parameter):
                 factored.append(self._factor(name, key, real_view(parameter.grad)))

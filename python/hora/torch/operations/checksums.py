@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -17,6 +17,13 @@ _MODULUS = (1 << 32) - 5  # a prime, so that all bits of a sum count
 def checksum(tensor: torch.Tensor) -> int:
     """Returns 32 bits that depend on the values; 0 for lazy, sparse and subclassed tensors."""
     return _finish_checksum(_start_checksum(tensor))
+
+
+def gpu_checksum(tensors: Iterable[torch.Tensor]) -> int:
+    """Returns one checksum of dense GPU tensors, with one wait and few launches for all of them."""
+    total = Checksums(_concatenated_words(tensors)).total(wait=True)
+    assert total is not None
+    return total
 
 
 class Checksums:
@@ -55,14 +62,33 @@ def _start_checksum(tensor: torch.Tensor) -> int | torch.Tensor:
         return 0
     if not values.is_cuda or values.numel() == 0:
         return _core.checksum([values.cpu().contiguous()])
-    flat = values.resolve_conj().resolve_neg().contiguous().view(-1)
-    words = flat.as_strided(flat.shape, (1,)).view(_WORDS.get(flat.element_size(), torch.int32))
+    words = _words_of(values)
     count = words.numel()
     positions = torch.arange(1, min(count, _CHUNK_WORDS) + 1, device=words.device)
     total = (words[:_CHUNK_WORDS] * positions).sum()
     for start in range(_CHUNK_WORDS, count, _CHUNK_WORDS):
         total += (words[start : start + _CHUNK_WORDS] * positions[: count - start]).sum()
     return total
+
+
+def _words_of(tensor: torch.Tensor) -> torch.Tensor:
+    flat = tensor.resolve_conj().resolve_neg().contiguous().view(-1)
+    return flat.as_strided(flat.shape, (1,)).view(_WORDS.get(flat.element_size(), torch.int32))
+
+
+def _concatenated_words(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yields the words of consecutive tensors, in parts that are one tensor or fit in a chunk."""
+    parts: list[torch.Tensor] = []
+    count = 0
+    for words in map(_words_of, tensors):
+        if parts and count + len(words) > _CHUNK_WORDS:
+            yield torch.cat(parts) if len(parts) > 1 else parts[0]
+            parts = []
+            count = 0
+        parts.append(words)
+        count += len(words)
+    if parts:
+        yield torch.cat(parts) if len(parts) > 1 else parts[0]
 
 
 def _finish_checksum(started: int | torch.Tensor) -> int:

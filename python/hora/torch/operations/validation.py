@@ -60,6 +60,19 @@ def with_codec(options: Options, codec: Codec, name: str | None = "") -> Options
     )
 
 
+def as_bucket(options: Options) -> Options:
+    """Returns the uncompressed ``options`` for a bucket of GPU gradients, which is never fused."""
+    return Options(
+        options.kind,
+        reduce_op=options.reduce_op,
+        prescale=options.prescale,
+        postscale=options.postscale,
+        process_set=options.process_set,
+        priority=options.priority,
+        is_bucket=True,
+    )
+
+
 def op_label(kind: int, name: str | None, index: int | None = None) -> str:
     """Returns the label of an operation, or of tensor ``index`` of a group, for error messages."""
     group = "" if index is None else "grouped_"

@@ -39,6 +39,7 @@ from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.optimizer_settings import (
     OptimizerSettings,
+    checked_bucket_cap,
     checked_passes,
     compression_or_default,
 )
@@ -50,6 +51,7 @@ from hora.torch.optimizer.parameter_names import (
 )
 from hora.torch.optimizer.partial_step import VERIFIED, eager, is_compiling
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
+from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.encoding import CompressionOption
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.phase import Phase
@@ -97,8 +99,8 @@ class DistributedOptimizer(WrappedOptimizer):
     another rank may have used it. As in Horovod, the parameter has a gradient afterwards, so weight
     decay applies to it.
 
-    CUDA gradients are sent in buckets of 25 MiB as they become ready, after the work of the stream
-    that computed them. ``step`` and ``synchronize`` make the current stream wait for the
+    CUDA gradients are sent in buckets as they become ready, after the work of the streams that
+    computed them. ``step`` and ``synchronize`` make the current stream wait for the
     reductions; the host does not wait. Not thread-safe.
 
     Args:
@@ -119,7 +121,8 @@ class DistributedOptimizer(WrappedOptimizer):
             and by size / factor after it, which avoids overflow in 16-bit sums.
         num_groups: Deprecated; use ``groups``.
         groups: A number of groups of consecutive parameters, or lists of parameters. A group is one
-            operation, started when its last gradient is ready. Other gradients are reduced singly.
+            operation, started when its last gradient is ready. Other gradients are reduced singly
+            on CPUs, and in buckets on GPUs.
         sparse_as_dense: Reduce sparse gradients as dense tensors instead of gathering their rows.
         process_set: The ranks that train together. On other ranks, ``step`` is local.
         gradient_as_bucket_view: Store CPU gradients in symmetric memory, where they are reduced
@@ -144,6 +147,8 @@ class DistributedOptimizer(WrappedOptimizer):
             ``param_groups`` independently of all others. Without it, ``ShardedUpdate`` and
             ``step_in_backward`` split only the unmodified steps of verified ``torch.optim``
             classes, and run any other step on all parameters. Must be equal on all ranks.
+        bucket_cap_mb: A bucket of CUDA gradients closes once it has this many MiB. Each bucket is
+            one NCCL call. Must be equal on all ranks.
 
     Raises:
         UsageError: An argument is invalid, or the options cannot be combined.
@@ -185,6 +190,7 @@ class DistributedOptimizer(WrappedOptimizer):
         pruned: torch.nn.Module | None = None,
         check_replicas: bool = True,
         independent_parameters: bool = False,
+        bucket_cap_mb: float = DEFAULT_BUCKET_CAP_MB,
     ) -> None:
         op = resolve_op(op)
         strategy = self._select_strategy(op, step_in_backward, algorithm)
@@ -203,6 +209,7 @@ class DistributedOptimizer(WrappedOptimizer):
             pruned,
             check_replicas,
             independent_parameters,
+            checked_bucket_cap(bucket_cap_mb),
         )
         pairs = None if named_parameters is None else list(named_parameters)
         names = default_names(optimizer) if pairs is None else names_from_pairs(parameters, pairs)
@@ -264,6 +271,7 @@ class DistributedOptimizer(WrappedOptimizer):
             active=self._is_member and (strategy.reduces_gradients or has_listener),
             overlaps=settings.overlap,
             has_views=settings.views,
+            bucket_cap_mb=settings.bucket_cap_mb,
             listener=self._strategy.grad_ready if has_listener else None,
             custom=self._strategy.custom_reduce if is_custom else None,
         )

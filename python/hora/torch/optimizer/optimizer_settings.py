@@ -15,6 +15,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.compression import Compression
 from hora.torch.operations.default_codec import default_codec, dtype_obstacle, report_compression
 from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 
 
@@ -33,6 +34,7 @@ class OptimizerSettings(NamedTuple):
     pruned: torch.nn.Module | None = None
     check_replicas: bool = True
     independent_parameters: bool = False
+    bucket_cap_mb: float = DEFAULT_BUCKET_CAP_MB
 
     def op_options(self) -> Options:
         """Returns the allreduce options for gradients. Raises ``UsageError`` if invalid."""
@@ -65,6 +67,13 @@ class OptimizerSettings(NamedTuple):
             names=names,
             pruned=self.pruned,
         )
+
+
+def checked_bucket_cap(cap_mb: float) -> float:
+    """Returns ``cap_mb``. Raises ``UsageError`` unless it is a positive number."""
+    if not (isinstance(cap_mb, (int, float)) and cap_mb > 0):
+        raise UsageError(f"bucket_cap_mb={cap_mb!r} must be a positive number of MiB")
+    return cap_mb
 
 
 def compression_or_default(

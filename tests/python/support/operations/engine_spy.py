@@ -83,9 +83,10 @@ class _SenderSpy(_core.GradientSender):
         super().set_route(index, key, is_direct, overlap)
         self._routes[index] = key, overlap
 
-    def take(self, index, overlap):
-        self._idle.pop(index, None)  # Python submits it
-        return super().take(index, overlap)
+    def take(self, indices, overlap):
+        for index in indices:
+            self._idle.pop(index, None)  # Python submits it
+        return super().take(indices, overlap)
 
     def send_remaining(self):
         return self.record(super().send_remaining)

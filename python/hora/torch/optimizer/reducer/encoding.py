@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cache, partial
 from typing import Literal
 
 import torch
@@ -16,6 +17,7 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.codec_policy import CodecPolicy
 from hora.torch.operations.submission import Options
+from hora.torch.operations.tensor_lists import clone_all, copy_all
 from hora.torch.optimizer.reducer.pruning_masks import PruningMasks, UnprunedIndices
 
 # The type of the ``compression`` argument.
@@ -23,6 +25,11 @@ CompressionOption = type[Compressor] | Codec | Mapping[str, Codec | None] | Lite
 
 # Decodes the result into the gradient. Called once, after the operation has completed.
 Restore = Callable[[], torch.Tensor]
+
+_CAST_DTYPES: dict[object, torch.dtype] = {
+    Compression.fp16: torch.float16,
+    Compression.bf16: torch.bfloat16,
+}
 
 
 class GradientEncoding:
@@ -93,6 +100,16 @@ class GradientEncoding:
         return not self.is_lossy and self._masks is None
 
     @property
+    def is_elementwise(self) -> bool:
+        """Whether an element is sent in the same way wherever it is in the gradient."""
+        return self.is_repeatable and self.codec is None and self._masks is None
+
+    @property
+    def cast_dtype(self) -> torch.dtype | None:
+        """The 16-bit dtype, if a conversion to it is the whole encoding."""
+        return _CAST_DTYPES.get(self._compression) if self.is_elementwise else None
+
+    @property
     def is_pruned(self) -> bool:
         """Whether the parameter has a pruning mask."""
         return self.unpruned() is not None
@@ -152,3 +169,26 @@ class GradientEncoding:
         if self._masks is None or self._parameter is None:
             return None
         return self._masks.get(self._parameter)
+
+
+def pack_all(
+    gradients: Sequence[torch.Tensor], encodings: Sequence[GradientEncoding]
+) -> tuple[list[torch.Tensor], list[Restore | None]]:
+    """Returns the payloads of all gradients, and the ``Restore`` of each. See ``pack``."""
+    dtype = encodings[0].cast_dtype
+    if dtype is not None and all(map(_is_wide_on_gpu, gradients)):
+        narrow = clone_all(gradients, dtype)
+        widen = cache(lambda: copy_all(gradients, narrow))
+
+        def restore(gradient: torch.Tensor) -> torch.Tensor:
+            widen()
+            return gradient
+
+        return narrow, [partial(restore, gradient) for gradient in gradients]
+    packed = [each.pack(gradient) for each, gradient in zip(encodings, gradients, strict=True)]
+    return [payload for parts, _ in packed for payload in parts], [each for _, each in packed]
+
+
+def _is_wide_on_gpu(gradient: torch.Tensor) -> bool:
+    is_wide = gradient.dtype in (torch.float32, torch.float64)
+    return is_wide and gradient.is_cuda and not gradient.is_sparse

@@ -8,13 +8,16 @@ import torch
 
 from hora import _core
 from hora.torch.operations.checksums import checksum
+from hora.torch.operations.tensor_lists import clone_all, copy_all
 from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 
 
 def make_sender(records: _core.GradientRecords, options: _core.Options) -> _core.GradientSender:
     """Returns a sender that uses the functions of this module."""
-    return _core.GradientSender(records, options, _memory_checksum, has_aliases, _defer_copy)
+    return _core.GradientSender(
+        records, options, _memory_checksum, has_aliases, clone_all, copy_all, _defer_copy
+    )
 
 
 def gradient_checksum(gradient: torch.Tensor) -> int:

@@ -24,6 +24,7 @@ class ParameterState:
     encoding: GradientEncoding
     is_direct: bool  # the sender may submit the gradient without Python
     group: GradientGroup | None = None
+    belongs_in_bucket: bool = False  # it was on a GPU and had a size when the reducer got it
     view: torch.Tensor | None = None  # stores the gradient; the script gets only aliases of it
     overlap: Overlap = Overlap.NONE  # what its hook sends
 
@@ -96,12 +97,17 @@ class ParameterState:
 
 
 class GradientGroup:
-    """Parameters whose gradients are reduced as one operation, once the last one is ready."""
+    """Parameters whose gradients are reduced as one operation, once the last one is ready.
 
-    __slots__ = ("_remaining", "states")
+    Attributes:
+        is_bucket: hora has formed the group from GPU parameters, and the sender counts its hooks.
+    """
 
-    def __init__(self, states: list[ParameterState]) -> None:
+    __slots__ = ("_remaining", "is_bucket", "states")
+
+    def __init__(self, states: list[ParameterState], *, is_bucket: bool = False) -> None:
         self.states = states
+        self.is_bucket = is_bucket
         self._remaining = 0
         for state in states:
             state.group = self

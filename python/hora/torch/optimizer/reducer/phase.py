@@ -1,4 +1,4 @@
-"""The phases of an optimizer's step. ``docs/concepts/optimizer-step.md`` explains them."""
+"""The phases of an optimizer's step. ``docs/concepts/reducer.md`` explains them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reduction of an optimizer's gradients. ``docs/concepts/optimizer-step.md`` explains it."""
+"""The reduction of an optimizer's gradients. ``docs/concepts/reducer.md`` explains it."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from hora.codecs import Codec
 from hora.errors import HoraError, NotInitializedError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.operations import race_check
 from hora.torch.optimizer.reducer.access_watch import AccessWatch
+from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.join_handler import JoinHandler
@@ -94,6 +95,7 @@ class GradientReducer:
         active: bool = True,
         overlaps: bool | None = None,
         has_views: bool = False,
+        bucket_cap_mb: float = DEFAULT_BUCKET_CAP_MB,
         listener: Listener | None = None,
         custom: CustomReduction | None = None,
     ) -> None:
@@ -109,7 +111,7 @@ class GradientReducer:
             is_active=active,
             passes=passes,
             counts_passes=custom is None,
-            uses_buckets=listener is None,
+            bucket_bytes=bucket_cap_mb * 2**20 if listener is None and custom is None else None,
             has_views=has_views and active,
             on_first_pass=weak_callback(self._on_first_pass),
             on_ready=weak_callback(self._on_ready),
@@ -127,7 +129,9 @@ class GradientReducer:
         self._voter = Voter(
             self._tracked, self._reductions, self._overlap, self._results, encoding.op_options
         )
-        self._joins = JoinHandler(encoding.op_options.process_set, self._voter, self._reductions)
+        self._joins = JoinHandler(
+            encoding.op_options.process_set, self._tracked, self._voter, self._reductions
+        )
         self._vote = _BEFORE_FIRST_VOTE  # the last combined vote
         self.arrived = True
         self._warnings = UsageWarnings(self._tracked, encoding.is_average)
@@ -193,7 +197,8 @@ class GradientReducer:
             else:
                 self._reductions.start_single(state)
             self._reductions.discard([state])
-        self.feedback.clear(state.group.name if state.group else state.name)
+        group_or_state = state if state.group is None or state.group.is_bucket else state.group
+        self.feedback.clear(group_or_state.name)
         self._tracked.replace(state, parameter)
 
     def group(self, groups: Iterable[Sequence[int]]) -> list[GradientGroup]:
@@ -438,6 +443,7 @@ class GradientReducer:
         with suppress(HoraError):
             self._reductions.discard_in_place()
         self._reductions.reset()
+        self._tracked.update_buckets()
         self._results.forget()
         self._step.advance(Event.DISCARD)
 
@@ -545,6 +551,7 @@ class GradientReducer:
         self._track_new_results()
         self._reductions.forget_factor()
         self._reductions.reset()
+        self._tracked.update_buckets()
         self._tracked.register_hooks()
         self._tracked.records.remember()
         self._warnings.after_reduction()

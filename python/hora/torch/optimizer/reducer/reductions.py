@@ -11,6 +11,7 @@ import torch
 from hora._core import Overlap
 from hora.errors import ErrorReason, HoraError, MismatchError
 from hora.torch.operations.handle import Handle
+from hora.torch.operations.tensor_lists import divide_all
 from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
@@ -83,7 +84,9 @@ class Reductions:
         """Starts the reduction of a ready gradient, or of the group that it completes."""
         if self._is_abandoned and state.overlap == Overlap.COPY:
             return
-        if state.group is None or state.group.is_complete(self._parameters.collector.passes_left):
+        group = state.group
+        passes_left = self._parameters.collector.passes_left
+        if group is None or group.is_bucket or group.is_complete(passes_left):
             self._unsent.append(state)
         while self._factor.has_step_factor(self._parameters.prefix, self.weight) and self._unsent:
             state = self._unsent.pop(0)
@@ -108,7 +111,7 @@ class Reductions:
         if self._sender.send_remaining() and self._agreed is _REGULAR:
             return
         self._step_factor()  # another rank's hook may have started the exchange of the weights
-        for group in self._parameters.groups:
+        for group in (*self._parameters.groups, *self._parameters.buckets):
             self.start_group(group)
         for state in self._parameters.states:
             self.start_single(state)
@@ -141,12 +144,11 @@ class Reductions:
         """Starts to reduce other tensors like gradients, and returns a function that waits."""
         parameters = self._parameters
         weight = self.weight if weight is None else weight
-        factor = self._factor.factor(parameters.prefix, weight, None)
+        factor, divides = self._factor.factor_of_tensors(parameters.prefix, weight)
         if exact:
             plain = GradientEncoding(self._encoding.op_options)
-            return start_each(tensors, lambda _: plain, factor)
-        encodings = {parameters.key(state.name): state.encoding for state in parameters.states}
-        return start_each(tensors, lambda name: encodings.get(name, self._encoding), factor)
+            return start_each(tensors, lambda _: plain, factor, divides=divides)
+        return start_each(tensors, self._encoding_by_key(), factor, divides=divides)
 
     # --- check -----------------------------------------------------------------------------------
 
@@ -267,10 +269,12 @@ class Reductions:
     def deliver(self, indices: Sequence[int] | None = None) -> None:
         """Gives these gradients, or all, their results. Blocks, and then raises the first error."""
         errors: dict[int, HoraError] = {}
+        delivered: list[ParameterState] = []
         for index in list(self._encoded) if indices is None else indices:
             if (encoded := self._encoded.get(index)) is None:
                 continue
             state = self._parameters.states[index]
+            delivered.append(state)
             if encoded.is_copy:
                 state.gradient_to_reduce()  # records the layout, now that it is final
             try:
@@ -284,6 +288,9 @@ class Reductions:
         self._feedback.drop_saved()
         if errors:
             self._handle_errors(errors)
+        if delivered and (divisor := self._factor.divisor()) is not None:
+            # Aliases leave the version counters alone, which gradients in flight may share.
+            divide_all([_values_of(state.gradient_to_reduce()) for state in delivered], divisor)
 
     def reset(self) -> None:
         """Forgets the backward passes, without waiting. Copies stay in flight."""
@@ -309,6 +316,11 @@ class Reductions:
     def _is_missing(self, state: ParameterState) -> bool:
         return self.takes_part(state) and not self._sender.is_sent(state.index)
 
+    def _encoding_by_key(self) -> Callable[[str], GradientEncoding]:
+        parameters = self._parameters
+        encodings = {parameters.key(state.name): state.encoding for state in parameters.states}
+        return lambda key: encodings.get(key, self._encoding)
+
     def _step_factor(self) -> float | None:
         return self._factor.step_factor(self._parameters.prefix, self.weight)
 
@@ -323,7 +335,7 @@ class Reductions:
                 gathered.add(state.index)
         for name, parts in _operations(states, group, gathered):
             try:
-                tensors = [self._sender.take(part.index, overlap) for part in parts]
+                tensors = self._sender.take([part.index for part in parts], overlap)
                 factor = self._step_factor()  # may rescale the residuals, which _submit copies
                 handle, restores = self._submit(name, parts, tensors, factor, is_copy=is_copy)
             except BaseException:
@@ -350,12 +362,14 @@ class Reductions:
         if all(map(self._keeps_layout, states)):
             tensors = list(map(in_memory_order, tensors))
         encodings = [state.encoding for state in states]
-        return start_group(self._parameters.key(name), tensors, encodings, factor)
+        group = states[0].group
+        is_bucket = group is not None and group.is_bucket and _stays_in_bucket(states[0])
+        key = self._parameters.key(name)
+        return start_group(key, tensors, encodings, factor, is_bucket=is_bucket)
 
     def _keeps_layout(self, state: ParameterState) -> bool:
         """Returns whether a gradient is sent in its memory order, which saves a GPU two copies."""
-        is_plain = state.encoding.is_plain and self.weight is None
-        return state.parameter.is_cuda and is_plain and self._keeps_layouts
+        return state.parameter.is_cuda and self._keeps_layouts and state.encoding.is_elementwise
 
     def _handle_errors(self, errors: dict[int, HoraError]) -> None:
         """Repeats the reductions that failed for their layout, and raises the first other error."""
@@ -365,10 +379,12 @@ class Reductions:
         if repeated := list(filter(self._keeps_layout, mismatched)):
             self._keeps_layouts = False
             named = ((self._parameters.key(s.name), s.gradient_to_reduce()) for s in repeated)
-            self.start_tensors(named, weight=None, exact=False)()
+            start_each(named, self._encoding_by_key(), None)()  # they are already weighted
         for state, error in failed.items():
             if state in repeated:
                 continue
+            if error.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
+                self._factor.match_exchange(self._parameters.prefix)  # only some ranks have weights
             if isinstance(error, MismatchError):
                 raise add_mismatch_hint(error, [each.encoding for each in state.group_members])
             raise error
@@ -380,12 +396,22 @@ def _operations(
     """Yields the name and the members of each operation. Sparse rows are gathered separately."""
     dense = []
     for state in states:
-        if group is None or state.index in gathered:
+        is_alone = group is None or (group.is_bucket and not _stays_in_bucket(state))
+        if is_alone or state.index in gathered:
             yield state.name, [state]
         else:
             dense.append(state)
     if group is not None and dense:
         yield group.name, dense
+
+
+def _stays_in_bucket(state: ParameterState) -> bool:
+    """Returns False if the script has moved the parameter, or a codec keeps residuals by name."""
+    return state.parameter.is_cuda and state.encoding.codec is None
+
+
+def _values_of(gradient: torch.Tensor) -> torch.Tensor:
+    return gradient._values() if gradient.is_sparse else gradient.data
 
 
 def _drain(handle: Handle[Any], restore: Restore | None) -> None:

@@ -8,12 +8,14 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import torch
+from torch.nn.parameter import is_lazy
 from torch.utils.hooks import RemovableHandle
 
 from hora import _core
 from hora.codecs import Codec
 from hora.errors import UsageError
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
+from hora.torch.optimizer.reducer.buckets import form_buckets
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.gradient_memory import make_sender
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
@@ -29,7 +31,7 @@ class HookSettings:
     is_active: bool  # if False, there are no hooks
     passes: int
     counts_passes: bool
-    uses_buckets: bool
+    bucket_bytes: float | None  # None if GPU gradients have no buckets
     has_views: bool
     on_first_pass: Callable[[int], None]
     on_ready: Callable[[int], None]
@@ -45,6 +47,8 @@ class TrackedParameters:
     Attributes:
         prefix: The prefix of the operation names; empty until ``set_prefix``.
         settings: ``configure`` applies changes to them.
+        groups: The groups that the script or a strategy has declared.
+        buckets: The groups of the other GPU parameters.
         are_direct: Whether the sender may submit every gradient without Python.
         without_view: The parameters whose gradient view is not allocated yet.
     """
@@ -65,6 +69,8 @@ class TrackedParameters:
         self.prefix = ""
         self.states: list[ParameterState] = []
         self.groups: list[GradientGroup] = []
+        self.buckets: list[GradientGroup] = []
+        self._are_buckets_outdated = False
         self.are_direct = True
         self.hooks: dict[int, RemovableHandle] = {}  # by parameter index
         self.without_view: list[ParameterState] = []
@@ -94,9 +100,7 @@ class TrackedParameters:
         """Passes ``settings`` to the hooks."""
         settings = self.settings
         on_gradient = _in_turn(settings.on_every_pass, settings.on_gradient)
-        self.collector.configure(
-            settings.passes, settings.counts_passes, settings.uses_buckets, on_gradient
-        )
+        self.collector.configure(settings.passes, settings.counts_passes, on_gradient)
 
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int, may_be_direct: bool) -> None:
         """Adds a parameter, without a hook so far."""
@@ -105,8 +109,7 @@ class TrackedParameters:
         state = ParameterState(len(self.states), name, parameter, sparse_dim, encoding, is_direct)
         self.states.append(state)
         self.are_direct &= is_direct
-        self.collector.set_parameter(state.index, parameter)
-        self.update_routes([state])
+        self._register_parameter(state)
         self._without_hook.append(state)
         if self.settings.has_views and sparse_dim == 0:
             self.without_view.append(state)
@@ -119,8 +122,7 @@ class TrackedParameters:
         state.encoding = self._encoding.for_parameter(state.name, parameter)
         state.parameter = parameter
         state.view = None
-        self.collector.set_parameter(state.index, parameter)
-        self.update_routes([state])
+        self._register_parameter(state)
         if self.settings.has_views and state not in self.without_view:
             self.without_view.append(state)
 
@@ -136,10 +138,31 @@ class TrackedParameters:
         self.groups += added
         return added
 
+    def update_buckets(self) -> None:
+        """Forms the buckets again if the parameters have changed.
+
+        All ranks call it between the same votes, while no gradient is being reduced in place.
+        """
+        cap_bytes = self.settings.bucket_bytes
+        if not self._are_buckets_outdated or cap_bytes is None or not self.prefix:
+            return
+        self._are_buckets_outdated = False
+        for bucket in self.buckets:
+            for state in bucket.states:
+                state.group = None
+        members = [s for s in self.states if s.belongs_in_bucket and s.group is None]
+        self.buckets = [
+            GradientGroup(states, is_bucket=True) for states in form_buckets(members, cap_bytes)
+        ]
+        self.sender.set_buckets(
+            [(self.key(bucket.name), [s.index for s in bucket.states]) for bucket in self.buckets]
+        )
+
     def set_prefix(self, prefix: str) -> None:
         """Names the operations."""
         self.prefix = prefix
         self.update_routes(self.states)
+        self.update_buckets()
 
     def key(self, name: str) -> str:
         """Returns the operation name of a parameter's gradient, or of another operation."""
@@ -224,6 +247,13 @@ class TrackedParameters:
     @property
     def _is_ready(self) -> bool:
         return self._step.phase is Phase.READY
+
+    def _register_parameter(self, state: ParameterState) -> None:
+        parameter = state.parameter
+        state.belongs_in_bucket = parameter.is_cuda and not is_lazy(parameter)
+        self._are_buckets_outdated = True
+        self.collector.set_parameter(state.index, parameter)
+        self.update_routes([state])
 
     def _move_into_view(self, index: int) -> None:
         self.states[index].move_into_view()

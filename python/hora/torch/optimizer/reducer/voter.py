@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from zlib import crc32
 
+import torch
+
 from hora import _core
+from hora.torch.operations.checksums import gpu_checksum
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer.gradient_memory import gradient_checksum
 from hora.torch.optimizer.reducer.kept_results import KeptResults
@@ -69,15 +72,20 @@ class Voter:
         is_replaced = dict(self._parameters.records.changes())  # has each changed gradient
         checksum = 0
         is_unread = False
+        on_gpu: dict[str, torch.Tensor] = {}  # by name
         for state in states:
             if (gradient := state.parameter.grad) is None:
                 continue
             # A write through .data leaves the version unchanged, so every CPU gradient is read.
             # Reading a GPU's gradients would make the host wait, for example after every clipping.
-            if gradient.is_cpu or reads_all or is_replaced.get(state.index):
-                checksum += crc32(state.name.encode(), gradient_checksum(gradient))
-            else:
+            if not (gradient.is_cpu or reads_all or is_replaced.get(state.index)):
                 is_unread = True
+            elif gradient.is_cuda and type(gradient) is torch.Tensor and not gradient.is_sparse:
+                on_gpu[state.name] = gradient.detach()
+            else:
+                checksum += crc32(state.name.encode(), gradient_checksum(gradient))
+        if on_gpu:
+            checksum += gpu_checksum(on_gpu[name] for name in sorted(on_gpu))
         are_replaced = all(is_replaced.get(state.index) for state in states if state.can_train)
         return Vote(
             place,
@@ -147,4 +155,4 @@ class Voter:
         for group in parameters.groups:
             if len({is_sent(state.index) for state in group.states if state.can_train}) > 1:
                 return True
-        return False
+        return parameters.sender.has_partly_sent_bucket()

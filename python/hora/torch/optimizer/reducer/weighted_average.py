@@ -1,9 +1,9 @@
 """Weighted averages of gradients: Σ wᵢgᵢ / Σ wᵢ.
 
-The weights are sent in the gradient's own operation, as an extra tensor with one element per rank.
-No separate collective is needed, every rank sees which weight is invalid, and a rank without a
-weight causes a tensor-count mismatch at once. ``MeanWeight`` exchanges the weights in advance
-for lossy encodings. A codec would round them, so its operations carry only an empty tensor.
+The ranks exchange their weights once per step, on the host; see ``MeanWeight``. A rank multiplies
+its gradients by its weight, and divides their average by the mean weight. Lossy encodings instead
+wait for the mean, and divide the weight by it. A weighted operation has an additional empty tensor,
+so that a rank without a weight causes a mismatch and no stall.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
+from hora.torch.operations.tensor_lists import divide_all, multiply_all
+from hora.torch.operations.validation import as_bucket
+from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore, pack_all
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
 
@@ -37,55 +39,52 @@ def start_group(
     name: str,
     tensors: Sequence[torch.Tensor],
     encodings: Sequence[GradientEncoding],
-    weight: float | None,
+    factor: float | None,
+    *,
+    is_bucket: bool = False,
 ) -> Started:
-    """Starts the reduction of one sparse tensor, or of dense ones in place and with one codec."""
+    """Starts the reduction of one sparse tensor, or of dense ones in place and with one codec.
+
+    The tensors are first multiplied by ``factor``, unless it is None.
+    """
     if encodings[0].is_gathered(tensors[0]):
-        return _gather_rows(name, tensors[0], encodings[0], weight)
-    if weight is not None:
-        for tensor in tensors:
-            multiply(tensor, weight)
-    packed = [each.pack(tensor) for each, tensor in zip(encodings, tensors, strict=True)]
-    payloads = [payload for parts, _ in packed for payload in parts]
-    restores = [restore for _, restore in packed]
+        return _gather_rows(name, tensors[0], encodings[0], factor)
+    if factor is not None:
+        multiply_all(tensors, factor)
+    payloads, restores = pack_all(tensors, encodings)
     op_options = encodings[0].options_for(name, payloads)
-    plain = encodings[0].op_options
-    if weight is None:
-        return start_group_in_place(name, payloads, op_options), restores
-    weights = _Weights(weight, plain)
-    sent_weights = weights.tensor.to(payloads[0].device)
-    if op_options is not plain:  # ``weight`` is relative to the mean, so no division is needed
-        return start_group_in_place(name, [*payloads, sent_weights[:0]], op_options), restores
-    handle = start_group_in_place(name, [*payloads, sent_weights], op_options)
-
-    def with_division(tensor: torch.Tensor, restore: Restore | None) -> Restore:
-        def finish() -> torch.Tensor:
-            handle.wait()
-            return weights.divide(tensor if restore is None else restore(), sent_weights)
-
-        return finish
-
-    return handle, [with_division(*pair) for pair in zip(tensors, restores, strict=True)]
+    if factor is not None:
+        payloads = [*payloads, payloads[-1].new_empty(0)]
+    if is_bucket:
+        op_options = as_bucket(op_options)
+    return start_group_in_place(name, payloads, op_options), restores
 
 
 def _gather_rows(
-    name: str, gradient: torch.Tensor, encoding: GradientEncoding, weight: float | None
+    name: str, gradient: torch.Tensor, encoding: GradientEncoding, factor: float | None
 ) -> Started:
     gradient = gradient.coalesce()  # merges duplicate rows, so that fewer are sent
-    weights = None if weight is None else _Weights(weight, encoding.op_options)
-    rows = weights.append_rows(gradient) if weights else gradient
-    handle = start_sparse(name, rows, encoding.op_options, encoding.process_set)
-    return handle, [lambda: weights.strip_rows(handle.wait()) if weights else handle.wait()]
+    if factor is not None:
+        multiply_all([gradient.values()], factor)
+    handle = start_sparse(name, gradient, encoding.op_options, encoding.process_set)
+    return handle, [handle.wait]
 
 
 def start_each(
     tensors: Iterable[tuple[str, torch.Tensor]],
     encoding_of: Callable[[str], GradientEncoding],
-    weight: float | None,
+    factor: float | None,
+    *,
+    divides: bool = False,
 ) -> Callable[[], None]:
-    """Starts in-place reductions of named tensors. Call the result once to wait for all."""
+    """Starts in-place reductions of named tensors. Call the result once to wait for all.
+
+    With ``divides``, the factor is this rank's weight, and the results are divided by the mean.
+    """
     in_flight: list[Started] = []
     encodings: list[GradientEncoding] = []
+    operands: list[torch.Tensor] = []
+    mean: MeanWeight | None = None
 
     def finish() -> None:
         try:
@@ -95,11 +94,16 @@ def start_each(
         for _, (restore,) in in_flight:
             if restore is not None:
                 restore()
+        if mean is not None:
+            divide_all(operands, mean.wait())
 
     try:
         for name, tensor in tensors:
             encodings.append(encoding_of(name))
-            in_flight.append(start_group(name, [tensor.detach()], encodings[-1:], weight))
+            operands.append(tensor.detach())
+            if divides and factor is not None and mean is None:
+                mean = MeanWeight(f"{name}.", factor, encodings[0].op_options)
+            in_flight.append(start_group(name, operands[-1:], encodings[-1:], factor))
     except BaseException:  # the engine writes to the tensors until their operations complete
         wait_all(handle for handle, _ in in_flight)
         raise
@@ -114,10 +118,12 @@ class MeanWeight:
     """
 
     def __init__(self, prefix: str, weight: float, op_options: Options) -> None:
-        self._weights = _Weights(weight, op_options)
+        self._ranks = _core.process_sets()[op_options.process_set]
+        # Each rank has its own element, so that every rank can name an invalid weight.
+        self._weights = torch.zeros(len(self._ranks), dtype=torch.float32, device="cpu")
+        self._weights[self._ranks.index(_core.topology().rank)] = weight
         self._group = _groups.reset_count
-        name = f"{prefix}set_weight()"
-        self.handle = start_group_in_place(name, [self._weights.tensor], op_options)
+        self.handle = start_group_in_place(f"{prefix}set_weight()", [self._weights], op_options)
 
     @property
     def is_lost(self) -> bool:
@@ -127,7 +133,19 @@ class MeanWeight:
     def wait(self) -> float:
         """Returns the mean weight. Raises ``UsageError`` for invalid weights."""
         self.handle.wait()
-        return self._weights.mean(self._weights.tensor)
+        shares: list[float] = self._weights.tolist()  # each weight divided by the number of ranks
+        if min(shares) >= 0 and 0 < sum(shares) < math.inf:
+            return sum(shares)
+        invalid = [
+            f"that of rank {rank} is {share * len(shares):g}"
+            for rank, share in zip(self._ranks, shares, strict=True)
+            if not 0 <= share < math.inf
+        ]
+        raise UsageError(
+            f"set_weight() takes a finite number of at least 0, but {', '.join(invalid)}"
+            if invalid
+            else "the weights of all ranks are 0: at least one needs data in each step"
+        )
 
 
 class WeightFactor:
@@ -140,33 +158,37 @@ class WeightFactor:
         self._op_options = op_options
         self._feedback = feedback
         self._step_factor: list[float | None] = []
-        self._mean: MeanWeight | None = None  # started by a hook of this step
+        self._divides = False  # the step's factor is the weight itself
+        self._mean: MeanWeight | None = None  # the exchange of this step
 
-    def factor(self, prefix: str, weight: float | None, mean: MeanWeight | None) -> float | None:
-        """Returns the multiplier for this weight, or None if unweighted. May wait for peers."""
+    def factor_of_tensors(self, prefix: str, weight: float | None) -> tuple[float | None, bool]:
+        """Returns the ``factor`` and ``divides`` of ``start_each``. May wait for peers."""
         if not self._needs_normalization():
-            return weight
-        if weight is None:
-            self._feedback.rescale(1.0)
-            return None
-        value = (mean or MeanWeight(prefix, weight, self._op_options)).wait()
-        self._feedback.rescale(value)
-        return weight / value
+            return weight, True
+        mean = None if weight is None else MeanWeight(prefix, weight, self._op_options)
+        return self._normalize(weight, mean), False
 
     def step_factor(self, prefix: str, weight: float | None) -> float | None:
-        """Returns ``factor``, computed once until ``end_step``."""
-        self._step_factor = self._step_factor or [self.factor(prefix, weight, self._mean)]
+        """Returns the multiplier until ``end_step``, or None if unweighted. May wait for peers."""
+        if not self._step_factor:
+            self._start_exchange(prefix, weight)
+            self._divides = not self._needs_normalization()
+            self._step_factor = [weight if self._divides else self._normalize(weight, self._mean)]
         return self._step_factor[0]
 
     def has_step_factor(self, prefix: str, weight: float | None) -> bool:
         """Returns whether ``step_factor`` can return at once. Starts the exchange that it needs."""
         if self._step_factor or weight is None or not (self._mean or self._needs_normalization()):
             return True
-        self._mean = self._mean or MeanWeight(prefix, weight, self._op_options)
-        if self._mean.handle.done():
+        self._start_exchange(prefix, weight)
+        if self._mean is not None and self._mean.handle.done():
             with suppress(HoraError):  # step() raises it on all ranks
                 self.step_factor(prefix, weight)
         return bool(self._step_factor)
+
+    def divisor(self) -> float | None:
+        """Returns the number by which the results of this step must be divided, if any. Blocks."""
+        return self._mean.wait() if self._divides and self._mean is not None else None
 
     @property
     def is_started(self) -> bool:
@@ -175,7 +197,7 @@ class WeightFactor:
 
     @property
     def is_sent(self) -> bool:
-        """Whether a hook has started the exchange of the weights among the present ranks."""
+        """Whether this step has started the exchange of the weights among the present ranks."""
         return self._mean is not None and not self._mean.is_lost
 
     def match_exchange(self, prefix: str) -> None:
@@ -191,6 +213,15 @@ class WeightFactor:
         if mean is not None:
             with suppress(HoraError):
                 mean.wait()
+
+    def _start_exchange(self, prefix: str, weight: float | None) -> None:
+        if weight is not None and self._mean is None:
+            self._mean = MeanWeight(prefix, weight, self._op_options)
+
+    def _normalize(self, weight: float | None, mean: MeanWeight | None) -> float | None:
+        value = 1.0 if weight is None or mean is None else mean.wait()
+        self._feedback.rescale(value)
+        return None if weight is None else weight / value
 
     def _needs_normalization(self) -> bool:
         return any(
@@ -234,70 +265,3 @@ def add_mismatch_hint(error: MismatchError, encodings: Iterable[GradientEncoding
     else:
         return error
     return MismatchError(f"{error} {hint}", reason=error.reason, ranks=error.ranks)
-
-
-class _Weights:
-    """A tensor with one weight per rank of the set; only this rank's is set before reduction."""
-
-    def __init__(self, weight: float, op_options: Options) -> None:
-        self._ranks = _core.process_sets()[op_options.process_set]
-        self._index = self._ranks.index(_core.topology().rank)
-        self._weight = weight
-        self.tensor = torch.zeros(len(self._ranks), dtype=torch.float32, device="cpu")
-        self.tensor[self._index] = weight
-
-    def divide(self, total: torch.Tensor, averages: torch.Tensor) -> torch.Tensor:
-        """Converts the average of weighted tensors into the weighted average, in place."""
-        with torch.no_grad():
-            return total.div_(self.mean(averages))
-
-    def mean(self, averages: torch.Tensor) -> float:
-        """Returns the mean weight from the reduced tensor; UsageError if a weight is invalid."""
-        weights: list[float] = averages.tolist()
-        if min(weights) >= 0 and 0 < sum(weights) < math.inf:
-            return sum(weights)
-        invalid = [
-            f"that of rank {rank} is {weight * len(weights):g}"
-            for rank, weight in zip(self._ranks, weights, strict=True)
-            if not 0 <= weight < math.inf
-        ]
-        raise UsageError(
-            f"set_weight() takes a finite number of at least 0, but {', '.join(invalid)}"
-            if invalid
-            else "the weights of all ranks are 0: at least one needs data in each step"
-        )
-
-    def append_rows(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Returns the weighted coalesced gradient with one extra row per rank, for its weight."""
-        indices, values = gradient.indices(), gradient.values()
-        multiply(values, self._weight)
-        index = indices.new_zeros((len(indices), 1))
-        index[0] = len(gradient) + self._index
-        return torch.sparse_coo_tensor(
-            torch.cat([indices, index], dim=1),
-            torch.cat([values, values.new_full((1, *values.shape[1:]), self._weight)]),
-            (len(gradient) + len(self._ranks), *gradient.shape[1:]),
-            check_invariants=False,
-            is_coalesced=True,
-        )
-
-    def strip_rows(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Returns the weighted average from a gathered gradient, without the weight rows."""
-        count = len(self._ranks)
-        indices, values = gradient.indices(), gradient.values()
-        return torch.sparse_coo_tensor(
-            indices[:, :-count],
-            self.divide(values[:-count], values[-count:].reshape(count, -1)[:, 0]),
-            (len(gradient) - count, *gradient.shape[1:]),
-            check_invariants=False,
-            is_coalesced=True,
-        )
-
-
-def multiply(tensor: torch.Tensor, weight: float) -> None:
-    """Multiplies in place."""
-    with torch.no_grad():
-        if weight == 0:
-            tensor.zero_()  # also clears NaN, which an empty batch can produce
-        elif weight != 1:
-            tensor.mul_(weight)
