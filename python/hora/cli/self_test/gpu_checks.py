@@ -8,7 +8,8 @@ import re
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -51,9 +52,7 @@ def check_side_streams(device: torch.device) -> Checks:
 
 def check_mixed_precision(device: torch.device) -> Checks:
     """Trains on a side stream, and compares the result with one process that has all batches."""
-    torch.manual_seed(0)
-    layers = (nn.Sequential(nn.Linear(_WIDTH, _WIDTH), nn.Tanh()) for _ in range(_LAYERS))
-    initial = nn.Sequential(*layers)
+    initial = _new_model()
     inputs = torch.randn(_TRAINING_STEPS, hvd.size(), _BATCH_SIZE, _WIDTH)
     with torch.cuda.stream(torch.cuda.Stream()):  # type: ignore[no-untyped-call]
         inputs = inputs.to(device)
@@ -63,6 +62,12 @@ def check_mixed_precision(device: torch.device) -> Checks:
         error = float((actual[name] - expected[name]).norm() / (expected[name] - before).norm())
         failure = f"differs by {error:.1%} from that of one process"
         yield f"the update of {name}", "" if error <= _TOLERANCE else failure
+
+
+def _new_model() -> nn.Module:
+    torch.manual_seed(0)
+    layers = (nn.Sequential(nn.Linear(_WIDTH, _WIDTH), nn.Tanh()) for _ in range(_LAYERS))
+    return nn.Sequential(*layers)
 
 
 def _train(
@@ -121,6 +126,26 @@ def start_torch_nccl(device: torch.device) -> str:
         return "ranks share a GPU"
     dist.init_process_group("nccl", device_id=device)
     return ""
+
+
+def training_steps(device: torch.device) -> dict[str, Callable[[], None]]:
+    """Returns a step of the same model with "hora" and with "ddp". Needs ``start_torch_nccl``."""
+    batch = torch.ones(_BATCH_SIZE, _WIDTH, device=device)
+
+    def step(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        optimizer.zero_grad()
+        model(batch).mean().backward()
+        optimizer.step()
+
+    model = _new_model().to(device)
+    ddp = nn.parallel.DistributedDataParallel(copy.deepcopy(model))
+    wrapped = hvd.DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), lr=0.0), model.named_parameters("timed")
+    )
+    return {
+        "hora": partial(step, model, wrapped),
+        "ddp": partial(step, ddp, torch.optim.SGD(ddp.parameters(), lr=0.0)),
+    }
 
 
 def check_beside_torch_nccl(device: torch.device) -> Checks:

@@ -14,6 +14,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -214,6 +215,9 @@ def check_torch_nccl(device: torch.device) -> None:
         return
     _report_checks(TORCH_NCCL, gpu_checks.check_beside_torch_nccl(device))
     _measure_allreduce("torch_nccl_", lambda each: dist.all_reduce(each, dist.ReduceOp.MAX), device)
+    for name, step in gpu_checks.training_steps(device).items():
+        seconds = _seconds_per_call(step, device, _LARGE_CALLS)
+        send_from_rank_0("figure", name=f"{name}_step_ms", value=seconds * 1e3)
     dist.destroy_process_group()
 
 
@@ -234,9 +238,11 @@ def measure(device: torch.device) -> None:
 
 
 def _measure_allreduce(prefix: str, allreduce: _Allreduce, device: torch.device) -> None:
-    small_us = _seconds_per_call(allreduce, torch.ones(1, device=device), _SMALL_CALLS) * 1e6
+    small = partial(allreduce, torch.ones(1, device=device))
+    small_us = _seconds_per_call(small, device, _SMALL_CALLS) * 1e6
     send_from_rank_0("figure", name=f"{prefix}allreduce_4B_us", value=small_us)
-    large_s = _seconds_per_call(allreduce, torch.ones(MAX_BYTES // 4, device=device), _LARGE_CALLS)
+    large = partial(allreduce, torch.ones(MAX_BYTES // 4, device=device))
+    large_s = _seconds_per_call(large, device, _LARGE_CALLS)
     busbw = MAX_BYTES / large_s / 1e9 * bus_factor("allreduce", hvd.size())
     send_from_rank_0("figure", name=f"{prefix}allreduce_64MiB_ms", value=large_s * 1e3)
     send_from_rank_0("figure", name=f"{prefix}allreduce_64MiB_busbw_GBps", value=busbw)
@@ -248,14 +254,14 @@ def send_from_rank_0(kind: str, **message: Any) -> None:
         send(kind=kind, **message)
 
 
-def _seconds_per_call(allreduce: _Allreduce, tensor: torch.Tensor, calls: int) -> float:
-    """Returns the median time of an allreduce on the slowest rank. A slow one gets fewer calls."""
+def _seconds_per_call(run: Callable[[], object], device: torch.device, calls: int) -> float:
+    """Returns the median time of a call on the slowest rank. A slow one gets fewer calls."""
     times = []
     clock = Clock(_MEASUREMENT_LIMIT_S)
     for call in range(calls + 1):
         begin = time.perf_counter()
-        allreduce(tensor)
-        if tensor.is_cuda:
+        run()
+        if device.type == "cuda":
             torch.cuda.synchronize()
         if call > 0:  # The first call is the warmup.
             times.append(time.perf_counter() - begin)
