@@ -162,12 +162,13 @@ test-install: SETTINGS := build-type=Debug \
 test-install: $(SETUP) ## Build and install a wheel without root, GitHub, nvcc or -dev packages, and run the examples
 	tools/test_install.sh $(BIN)/python wheel $(addprefix --config-settings=cmake.,$(SETTINGS))
 
-test-slow: $(INSTALL) ## Test the convergence of each training algorithm, and restarts that lose a host (10 minutes)
+test-slow: $(INSTALL) ## Test the convergence of each algorithm, compiled models, and restarts that lose a host (20 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
 	  -s --slow -m slow tests/python/parallel
 	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q -p no:cacheprovider --slow -m slow \
 	  tests/python/launch/test_restarts.py tests/python/integration/rendezvous/test_slurm.py \
-	  tests/python/integration/recovery/test_trainer_commits.py
+	  tests/python/integration/recovery/test_trainer_commits.py \
+	  tests/python/integration/optimizer/test_hosts_training.py
 
 test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, and the manifests on a Kubernetes control plane
 	PATH=$(abspath $(BIN)):$$PATH TEST_SCHEDULERS=1 $(BIN)/python -m pytest -q -p no:cacheprovider \

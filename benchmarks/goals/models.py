@@ -122,8 +122,8 @@ def digits_batch() -> Batch:
     return torch.rand(32, 64), torch.randint(10, (32,))
 
 
-def text_batch() -> Batch:
-    text = torch.randint(256, (2, 65))
+def text_batch(size: int = 2) -> Batch:
+    text = torch.randint(256, (size, 65))
     return text[:, :-1], text[:, 1:]
 
 
@@ -150,6 +150,10 @@ WIDE_FUSED = replace(
 )
 GPT_ADAMW = replace(GPT, name="52 MB GPT, AdamW", make_model=partial(SmallGPT, 4, 512, 8, 64))
 GPT_CLIPPED = replace(GPT_ADAMW, name="52 MB GPT, AdamW, clipping", max_norm=1.0)
+# Its backward pass lasts about as long as the transfer of its gradients at 1 Gbit/s.
+GPT_SGD = replace(
+    GPT_ADAMW, name="52 MB GPT", make_batch=partial(text_batch, 6), make_optimizer=SGD
+)
 LARGE_GPT = replace(GPT, name="194 MiB GPT, AdamW", make_model=partial(SmallGPT, 4, 1024, 16, 64))
 LARGE_ADAMW = Workload(
     "192 MiB MLP, AdamW",

@@ -148,11 +148,13 @@ def prepare_emulated(gradients: Gradients, step_s: float) -> None:
     _steps[:] = step, check
 
 
-def prepare_real(workload: models.Workload) -> None:
-    """Selects a real step, on a batch that differs between the ranks."""
+def prepare_real(workload: models.Workload, backend: str = "") -> None:
+    """Selects a real step, on a batch that differs between the ranks. A backend compiles it."""
     torch.manual_seed(0)
     model = workload.make_model()
     model, optimizer = _distribute(model, workload.make_optimizer(model.parameters()))
+    if backend:
+        model = torch.compile(model, backend=backend)
     torch.manual_seed(1 + worker.rank)
     inputs, targets = workload.make_batch()
 

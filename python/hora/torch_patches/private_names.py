@@ -83,6 +83,14 @@ NAMES = {
         f"{_DDP}.DistributedDataParallel": "_ddp_init_helper _get_ddp_logging_data",
         f"{_DDP}.DistributedDataParallel()": "_comm_hooks _use_python_reducer",
     },
+    # The backend of torch.compile.
+    "compile": {
+        "torch": "_TorchCompileInductorWrapper",
+        "torch._dynamo.backends.distributed": "DDPOptimizer.compile_fn",
+        "torch._dynamo.backends.distributed.DDPOptimizer()": """
+            backend_compile_fn bucket_bytes_cap first_bucket_cap""",
+        f"{_DDP}.DistributedDataParallel": "_get_active_ddp_module",
+    },
     # The recovery of process groups and DDP models.
     "elastic": {
         _C10D: "BuiltinCommHookType HashStore Store TCPStore",
@@ -105,7 +113,7 @@ NAMES = {
     },
     # The optimizer, modules and state of hora.torch. Only the tests check these.
     "training": {
-        "torch": "_disable_dynamo",
+        "torch": "_disable_dynamo _foreach_copy_ _foreach_div_ _foreach_mul_ _foreach_zero_",
         "torch._C": "_current_autograd_node _get_deterministic_algorithms _storage_Use_Count",
         _DIST: "_pg_map",
         "torch.Tensor": "_post_accumulate_grad_hooks",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -62,3 +63,21 @@ def test_gan_on_four_hosts_ends_with_the_weights_of_one_process(four, tmp_path):
         torch.testing.assert_close(torch.load(tmp_path / f"{rank}.pt")[0], expected)
     # An untrained generator's pixels are about 0.5, which is 0.3 from the mean image.
     assert (samples.mean(0) - images.mean(0)).abs().mean() < 0.15
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1230)
+@pytest.mark.parametrize("case", ["default", "fullgraph", "varying"])
+@pytest.mark.parametrize("model", ["gpt", "resnet18"])
+def test_split_model_ends_with_the_weights_of_the_plain_compiled_one(four, tmp_path, model, case):
+    import torch
+
+    script = [sys.executable, str(Path(__file__).with_name("compiled_training.py"))]
+    launcher = four.horarun("-H", "h1:1,h2:1", "-x", "OMP_NUM_THREADS=1", "--", *script)
+    code, out, err = four.run("h1", [*launcher, str(tmp_path), model, case], 1200)
+    assert code == 0, out + err
+    initial, plain, split = torch.load(tmp_path / "0.pt")
+    assert torch.equal(split, torch.load(tmp_path / "1.pt")[2])
+    error = (split - plain).norm() / (plain - initial).norm()
+    print(f"the weights differ by {error:.1e} of their update")
+    assert error < 0.01  # a missing rank or part gives about 1
