@@ -34,12 +34,13 @@ def commands() -> list[str]:
 
 
 def parser_of(command: str) -> argparse.ArgumentParser:
-    """Returns the parser that `hora COMMAND --help` prints."""
+    """Returns the parser that prints the complete help of `hora COMMAND`."""
+    flag = "--help-all" if command == "run" else "--help"
     with (
         mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help,
         contextlib.suppress(SystemExit),
     ):
-        importlib.import_module("hora.cli").main([*command.split(), "--help"])
+        importlib.import_module("hora.cli").main([*command.split(), flag])
     return print_help.call_args.args[0]
 
 

@@ -42,7 +42,7 @@ from hora.launch.options.flags import ignored_flag_warnings, settings_from_args
 from hora.launch.options.host_options import place_ranks, single_host_warnings
 from hora.launch.options.host_warnings import check_hosts
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec, RestartSpec
-from hora.launch.options.parser import build_parser, split_command
+from hora.launch.options.parser import build_parser, short_help, split_command
 from hora.launch.options.slurm_allocation import validate_slurm_options
 from hora.launch.output.streams import OutputStyle, rank_directory
 from hora.launch.parameter_servers.start import start_parameter_servers
@@ -81,8 +81,8 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     parser = build_parser(program)
     options, arguments = split_command(argv, parser.options())
     given = parser.parse_args(options)
-    if given.version:
-        print(f"hora {__version__}")
+    if given.help or given.version:
+        print(short_help(program).rstrip() if given.help else f"hora {__version__}")
         return None
     if given.check_build:
         return ExecCommand([sys.executable, "-m", "hora.cli", "check", "--build"], os.environ)

@@ -146,15 +146,25 @@ def test_variables_reach_the_ranks(launch):
 
 def test_version_and_help(launch):
     assert launch("--version")[1] == [f"hora {hora.__version__}"]
-    code, out, _ = launch("--help")
+    code, out, _ = launch("--help-all")
     assert code == 0
     text = "\n".join(out)
     for option in ("-np", "--output-dir", "--grace-period", "examples:", "timeouts"):
         assert option in text
 
 
+@pytest.mark.parametrize("flag", ["-h", "--help"])
+def test_short_help_is_the_beginning_of_the_full_help_and_fits_two_screens(launch, flag):
+    code, out, _ = launch(flag, env={"COLUMNS": "80"})
+    full = launch("--help-all", env={"COLUMNS": "80"})[1]
+    assert code == 0
+    assert out[:-1] == full[: full.index("advanced options:")]
+    assert len(out) <= 60
+    assert out[-3].split()[0] == "--help-all"
+
+
 def test_help_lists_the_common_options_first(launch):
-    common, advanced = "\n".join(launch("--help")[1]).split("advanced options:")
+    common, advanced = "\n".join(launch("--help-all")[1]).split("advanced options:")
     for option in ("-np", "--hosts", "--replace-gloo", "--max-restarts"):
         assert f"\n  {option} " in common.replace(",", " ")
     assert "\n  --control-plane " in advanced
@@ -162,7 +172,7 @@ def test_help_lists_the_common_options_first(launch):
 
 
 def test_help_fits_80_columns_and_shows_defaults(launch):
-    code, out, _ = launch("--help", env={"COLUMNS": "80"})
+    code, out, _ = launch("--help-all", env={"COLUMNS": "80"})
     assert code == 0
     assert [line for line in out if len(line) > 80] == []
     assert "(default: 30) [HORA_START_TIMEOUT_SECONDS]" in " ".join(" ".join(out).split())

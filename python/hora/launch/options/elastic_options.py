@@ -23,8 +23,8 @@ ELASTIC = (
            "restart all ranks, up to N times, if a rank fails or a host is lost (like torchrun)",
            "N", type=integer(0, _MAX_COUNT)),
     Option(("--min-np", "--min-num-proc"),
-           "make the job elastic: restart failed ranks, and keep training while at least N ranks "
-           "are running", "N", dest="min_size", type=integer(1, _MAX_COUNT)),
+           "for a script that uses hvd.elastic.run: restart failed ranks, and keep training while "
+           "at least N ranks are running", "N", dest="min_size", type=integer(1, _MAX_COUNT)),
     Option(("--max-np", "--max-num-proc"),
            "maximum number of ranks, even if the hosts have more slots",
            "N", dest="max_size", type=integer(1, _MAX_COUNT)),

@@ -39,10 +39,11 @@ examples:
   salloc -n 4 horarun --slurm train.py  inside a Slurm allocation
   horarun -np 2 --horovod train.py      an unmodified Horovod script
 """
-# The help lists these options first, and omits them from the groups of their topics.
+# --help lists only these options. --help-all lists them first, instead of under their topics.
 _COMMON_FLAGS = (
     "-np", "-x", "--replace-gloo", "--horovod", "--output-dir", "--hosts", "--hostfile",
     "--network-interfaces", "--compress", "--max-restarts", "--min-np", "--dry-run", "--help",
+    "--help-all",
 )  # fmt: skip
 _ADVANCED_DESCRIPTION = "Most jobs need none of the options in the following groups."
 _ELASTIC_DESCRIPTION = """\
@@ -91,17 +92,30 @@ class OptionParser(argparse.ArgumentParser):
         }
 
 
-def build_parser(program: str) -> OptionParser:
-    """Returns the parser for the options. ``split_command`` must remove the command first."""
-    parser = OptionParser(
+def _new_parser(program: str, epilog: str) -> OptionParser:
+    return OptionParser(
         prog=program,
-        usage=f"{program} -np N [options] [--] command [arguments ...]",
+        usage=f"{program} [-np N] [options] [--] command [arguments ...]",
         description=_DESCRIPTION,
-        epilog=_EPILOG,
+        epilog=epilog,
         formatter_class=partial(argparse.RawDescriptionHelpFormatter, max_help_position=28),
         allow_abbrev=False,
         add_help=False,
     )
+
+
+def short_help(program: str) -> str:
+    """Returns the text of --help, which has only the examples and the common options."""
+    options = (*_JOB, *_OUTPUT, *SSH, *flags.NETWORK, *ELASTIC, *_DIAGNOSTICS)
+    parser = _new_parser(program, "An option marked [NAME] sets that variable for the ranks.")
+    common = parser.add_argument_group("common options")
+    add_options(common, [option for option in options if option.flags[0] in _COMMON_FLAGS])
+    return parser.format_help()
+
+
+def build_parser(program: str) -> OptionParser:
+    """Returns the parser for the options. ``split_command`` must remove the command first."""
+    parser = _new_parser(program, _EPILOG)
     common = parser.add_argument_group("common options")
     parser.add_argument_group("advanced options", _ADVANCED_DESCRIPTION)
 
@@ -205,5 +219,6 @@ _DIAGNOSTICS = (
             "trace, debug, info, warning, error or off", "LEVEL"),
     Option(("--check-build", "-cb"), "print the available frameworks and backends, and exit"),
     Option(("--version", "-v"), "print the version and exit"),
-    Option(("--help", "-h"), "print this help and exit", action="help"),
+    Option(("--help", "-h"), "print the examples and the common options, and exit"),
+    Option(("--help-all",), "print all options and exit", action="help"),
 )  # fmt: skip
