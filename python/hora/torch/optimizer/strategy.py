@@ -48,6 +48,11 @@ class Strategy:
             def load_state_dict(self, state):
                 self.steps = state["steps"]
 
+    With each of hora's algorithms, the changes that a script makes to parameters between steps are
+    kept, and a rank that loads its own ``state_dict`` continues exactly like an uninterrupted run.
+    A gradient that is not finite is applied, unless ``GradScaler`` or ``PowerSGD`` skips the step.
+    With ``ParameterServer``, only the rank that has such a gradient skips the step.
+
     In each step, the optimizer calls ``grad_ready`` during the backward pass. Its ``step()`` then
     calls ``before_step``, ``run_step`` and ``after_step``. These hooks run only on the ranks of the
     process set, and must name their collectives or start them in the same order. The optimizer

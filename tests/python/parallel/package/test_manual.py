@@ -87,7 +87,7 @@ def test_example(hvd, run_block, block):
         assert total == hvd.size()
     elif "inference_mode" in block.text:
         torch.testing.assert_close(names["outputs"] + 0, names["original"](names["inputs"]))
-    elif "mesh" in block.text or "PipelineStage" in block.text:
+    elif "mesh" in block.text:
         check_as_one_process(names)
     elif "optimizer" in block.text and "remove_process_set" not in block.text:
         check_training(hvd, env, block.text)
@@ -112,16 +112,10 @@ def check_training(hvd, env, text):
 def check_as_one_process(names):
     """Asserts that the sharded model matches the unsharded model after one step."""
     whole = names["original"]
-    part = names.get("part")
     names["loss_of"](whole(names["inputs"]), names["targets"]).backward()
     torch.optim.SGD(whole.parameters(), lr=0.1).step()
-    if part is None:
-        ours = [each.full_tensor() for each in names["model"].parameters()]
-        expected = whole
-    else:
-        ours = part.parameters()
-        expected = [whole[:2], whole[2:]][names["rank"]]
-    for found, wanted in zip(ours, expected.parameters(), strict=True):
+    ours = [each.full_tensor() for each in names["model"].parameters()]
+    for found, wanted in zip(ours, whole.parameters(), strict=True):
         torch.testing.assert_close(found, wanted, rtol=0, atol=1e-6)
 
 
@@ -137,9 +131,15 @@ def weighs_samples(names):
     return names["optimizer"]._reducer.weight == (0 if batch is None else len(batch[0]))
 
 
+def is_same_on_all_ranks(names, value):
+    return all(each == value for each in names["hvd"].allgather_object(value))
+
+
 # Maps a substring of a block to a check of the result that the manual describes.
 EXPECTATIONS = {
     "stratify=labels": every_class,
+    "random_split": lambda names: is_same_on_all_ranks(names, names["val_set"].indices),
+    "ReduceLROnPlateau": lambda names: is_same_on_all_ranks(names, names["val_loss"]),
     "set_weight(0 if": weighs_samples,
     "count=": lambda names: set(names["averages"]._counts.values()) <= {len(names["inputs"])},
     'print_rank0("loss:"': lambda names: (

@@ -13,7 +13,7 @@ import numpy
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, Subset, TensorDataset
 
 SAMPLES = 64
 INPUTS = 4
@@ -41,7 +41,7 @@ class ExampleEnv:
         rank = hvd.rank()
         if "hvd.add_process_set([2, 3])" in text:  # neighbors read the same samples
             rank //= 2
-        is_model_parallel = "parallelize_module" in text or "PipelineStage" in text
+        is_model_parallel = "parallelize_module" in text
         if is_model_parallel:  # all ranks read the same samples
             rank = 0
         # All ranks get the same model, unless the example broadcasts it itself.
@@ -63,6 +63,8 @@ class ExampleEnv:
             "Net": Net, "model": model, "original": deepcopy(model),
             "optimizer": torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
             "dataset": dataset, "labels": labels, "counts": torch.bincount(labels),
+            "val_set": Subset(dataset, range(13)), "download_dataset": lambda: None,
+            "make_dataset": lambda: dataset,
             "loader": hvd.DistributedDataLoader(dataset, batch_size=16),
             "sampler": hvd.elastic.ElasticSampler(dataset),
             "batches": iter(batches) if "next(batches" in text else batches,
@@ -72,6 +74,8 @@ class ExampleEnv:
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),
         }  # fmt: skip
+        if "torch.load(path))" in text:  # continues an example that has saved the model
+            torch.save(model.state_dict(), self.names["path"])
         # assumes a wrapped optimizer
         if "DistributedOptimizer" not in text and "optimizer" in text:
             self.names["optimizer"] = hvd.DistributedOptimizer(self.names["optimizer"])
