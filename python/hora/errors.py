@@ -95,7 +95,11 @@ class HoraError(RuntimeError):
 
 
 class UsageError(HoraError, ValueError):
-    """The call is invalid. Raised on the calling rank only, before anything is submitted."""
+    """The call is invalid.
+
+    A collective raises it on the calling rank only, before anything is submitted. The optimizer
+    raises it on all ranks if one rank's fault would make their common step wrong.
+    """
 
 
 class MismatchError(HoraError):
