@@ -48,7 +48,9 @@ nav:
       - guides/cpp.md
       - guides/diagnosis.md
       - guides/troubleshooting.md
-  - Benchmarks: guides/benchmarks.md
+  - Benchmarks:
+      - Training: guides/benchmarks.md
+      - Collectives: guides/benchmarks-collectives.md
   - Concepts:
       - Data parallelism: concepts/data-parallelism.md
       - The optimizer's step: concepts/optimizer-step.md
@@ -61,6 +63,7 @@ nav:
       - Parameter servers: concepts/parameter-server.md
   - Internals:
       - Architecture: architecture.md
+      - The gradient reducer: concepts/reducer.md
       - The launcher: concepts/launcher.md
       - Negotiation: concepts/negotiation.md
       - Fusion: concepts/fusion.md

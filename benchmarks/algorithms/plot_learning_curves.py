@@ -84,6 +84,8 @@ def draw(records: list[Record], labels: dict[str, str], target: Path) -> None:
     if left.get_xlim()[1] < 100 * left.get_xlim()[0]:  # too few decades to label the axis
         left.xaxis.get_major_locator().set_params(subs=(1, 2, 5))
     figure.legend(handles=left.lines, loc="outside upper center", ncols=len(styles), frameon=False)
+    for axes in figure.axes:
+        axes.grid(alpha=0.3)
     plot.save(figure, target)
 
 

@@ -1,12 +1,11 @@
-"""The plot of the benchmarks page, and the chart of the README."""
+"""The plot of the collectives' benchmarks, and the chart of the README."""
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 from typing import Any
 
-from benchmarks.goals.results import DDP_ON_GLOO, DDP_ON_HORA, Row, Tables
+from benchmarks.goals.results import DDP_ON_GLOO, Row, Tables
 
 # The title, axis label and scale factor of each table that is plotted.
 PANELS = {
@@ -22,26 +21,17 @@ STYLES = {
     "UCC": {"color": "#d55e00", "marker": "P"},
     "DeepSpeed": {"color": "#cc79a7", "marker": "D"},
 }
-SECONDS = "seconds (lower is better)"
-# The title and axis label of each table in the chart, and its libraries.
-CHART = {
-    "efficiency": (
-        "Scaling efficiency",
-        "percent (higher is better)",
-        ("hora", "Horovod", DDP_ON_HORA, DDP_ON_GLOO),
-    ),
-    "fine-tuning": ("BERT-Tiny classifier: 89 % zeros", SECONDS, ("hora", "Gloo")),
-    "tied-fine-tuning": ("BERT-Tiny, tied embeddings: no zeros", SECONDS, ("hora", "Gloo")),
-    "restarts": ("Restart after a failure", SECONDS, ("hora", "torchrun")),
+SWITCH_CASE = "ResNet-50, 8 hosts"
+RACKS_CASE = "ResNet-50, 2 racks of 4 hosts"
+RESTART_CASE = "Hugging Face `Trainer`, lost rank"
+# The title of each row of the table "efficiency" that the chart shows.
+CHART_NETWORKS = {
+    SWITCH_CASE: "8 hosts on one switch",
+    RACKS_CASE: "8 hosts in two racks",
+    "ResNet-50, 4 distant hosts (24 ms)": "4 distant hosts",
 }
-# The other libraries have the color of Gloo.
-CHART_COLORS = {
-    "hora": "#0072b2",
-    DDP_ON_HORA: "#56b4e9",
-    "Horovod": "#777777",
-    "torchrun": "#009e73",
-}
-OMITTED_CASES = ("6 hosts", "BBR")
+CHART_LIBRARIES = ("hora", "Horovod", DDP_ON_GLOO)
+PEER_COLOR = "#999999"
 
 
 def panels(tables: Tables) -> list[str]:
@@ -68,6 +58,7 @@ def draw(tables: Tables, target: Path) -> None:
             lines = [line for line, row in enumerate(rows) if library in row.values]
             if values := [factor * rows[line].values[library] for line in lines]:
                 (legend[library],) = axes.plot(values, lines, linestyle="", **style)
+        axes.grid(alpha=0.3)
         axes.set(title=title, xlabel=f"{label} (lower is better)", xscale="log")
         axes.set_yticks(range(len(rows)), list(tables[name]))
         axes.set_ylim(len(rows) - 0.5, -0.5)
@@ -79,35 +70,36 @@ def draw(tables: Tables, target: Path) -> None:
 
 
 def draw_chart(tables: Tables, target: Path) -> None:
-    """Writes the chart: one group of bars for each case, and the efficiency in the left half."""
+    """Writes the chart, whose panels are stacked so that its text is legible on a phone."""
     from matplotlib.figure import Figure
 
-    mosaic = [["efficiency", name] for name in CHART if name != "efficiency" and tables.get(name)]
-    figure = Figure(figsize=(11, 2.7 * max(2, len(mosaic))), layout="constrained")
-    for name, axes in figure.subplot_mosaic(mosaic or [["efficiency"]]).items():
-        title, label, libraries = CHART[name]
-        rows = _shown_rows(tables, name)
-        height = 0.8 / len(libraries)
-        for index, library in enumerate(libraries):
-            values = [row.values.get(library, math.nan) for row in rows.values()]
-            offsets = [line + (index + 0.5) * height - 0.4 for line in range(len(rows))]
-            color = CHART_COLORS.get(library, STYLES["Gloo"]["color"])
-            bars = axes.barh(offsets, values, height, color=color, label=library)
-            axes.bar_label(bars, fmt="{:.0f}" if name == "efficiency" else "{:.1f}", padding=2)
-        axes.set_yticks(range(len(rows)), [case.replace(", ", "\n") for case in rows])
-        axes.set(xlabel=label, ylim=(max(1, len(rows)) - 0.5, -0.5), xmargin=0.15, axisbelow=True)
-        axes.set_title(title, pad=24, weight="bold")
-        style = {"frameon": False, "handlelength": 0.8, "columnspacing": 1, "handletextpad": 0.4}
-        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 0.98), ncols=4, **style)
+    figure = Figure(figsize=(4.4, 4.6), layout="constrained")
+    training, restart = figure.subfigures(nrows=2, height_ratios=(3.6, 1))
+    training.suptitle("Share of a ResNet-50 step spent waiting", weight="bold", size=11)
+    grid = training.subplots(nrows=len(CHART_NETWORKS), sharex=True)
+    for axes, (case, title) in zip(grid, CHART_NETWORKS.items(), strict=True):
+        percent = tables["efficiency"][case].values
+        _draw_bars(axes, {name: 100 - percent[name] for name in CHART_LIBRARIES}, "{:.0f} %")
+        axes.set_title(title, loc="left", size=10, pad=2)
+    restart.suptitle("Time to resume a Trainer after a lost rank", weight="bold", size=11)
+    seconds = tables["restarts"][RESTART_CASE].values
+    _draw_bars(restart.subplots(), {x: seconds[x] for x in ("hora", "torchrun")}, "{:.1f} s")
     save(figure, target)
 
 
+def _draw_bars(axes: Any, values: dict[str, float], number_format: str) -> None:
+    colors = [STYLES["hora"]["color"] if name == "hora" else PEER_COLOR for name in values]
+    bars = axes.barh(list(values), list(values.values()), color=colors)
+    axes.bar_label(bars, fmt=number_format, padding=3)
+    axes.set(xticks=[], xmargin=0.18)
+    axes.invert_yaxis()
+    axes.tick_params(length=0)
+    axes.spines["bottom"].set_visible(False)
+
+
 def _shown_rows(tables: Tables, name: str) -> dict[str, Row]:
-    return {
-        case.replace("`", "").removeprefix("Hugging Face ").removesuffix(", CUBIC"): row
-        for case, row in tables.get(name, {}).items()
-        if not any(omitted in case for omitted in OMITTED_CASES)
-    }
+    rows = tables[name].items()
+    return {case.removesuffix(", CUBIC"): row for case, row in rows if "BBR" not in case}
 
 
 def save(figure: Any, target: Path) -> None:
@@ -116,7 +108,6 @@ def save(figure: Any, target: Path) -> None:
 
     for axes in figure.axes:
         axes.minorticks_off()
-        axes.grid(alpha=0.3)
         axes.spines[["top", "right"]].set_visible(False)
     # Text instead of glyph paths keeps the file small. A fixed salt and date make it reproducible.
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": target.stem}):

@@ -1,4 +1,4 @@
-"""Writes the saved figures into the benchmarks page, the README and their pictures.
+"""Writes the saved figures into the benchmarks pages, the README and their pictures.
 
     python -m benchmarks.goals.report
 
@@ -29,14 +29,21 @@ from benchmarks.goals.results import (
 
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE = ROOT / "docs" / "guides" / "benchmarks.md"
+COLLECTIVES_PAGE = PAGE.with_name("benchmarks-collectives.md")
 README = ROOT / "README.md"
-PLOT = PAGE.with_suffix(".svg")
+PLOT = COLLECTIVES_PAGE.with_suffix(".svg")
 CHART = ROOT / "docs" / "overview-results.svg"
 PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
-TABLES = {
+TRAINING_TABLES = {
     "tied-fine-tuning": "Tied embeddings",
+    "steps": "Training step",
+    "memory": "Memory of the host",
+    "inference": "Generation",
+    "restarts": "From a kill to the next step",
+}
+COLLECTIVE_TABLES = {
     "switch": "Switch, 16 MiB",
     "racks": "Racks, 16 MiB",
     "distant": "Distant, 4 MiB, in round trips",
@@ -46,10 +53,6 @@ TABLES = {
     "two-hosts": "Allreduce",
     "one-host": "Collective",
     "small-calls": "Call",
-    "steps": "Training step",
-    "memory": "Memory of the host",
-    "inference": "Generation",
-    "restarts": "From a kill to the next step",
 }
 STEP_COLUMNS = ("hora", WITHOUT_TLS, "Horovod", DDP_ON_GLOO, DDP_ON_HORA)
 # The label of each variant in the table of codecs.
@@ -98,7 +101,7 @@ def comparison(heading: str, rows: dict[str, Row]) -> str:
         if heading.endswith(TRIPS):
             cells = [cell.removesuffix(f" {TRIPS}") for cell in cells]
         lines.append([case.removesuffix(", CUBIC"), *cells, ratio(row)])
-    last = "Saving" if any(row.unit == "B" for row in rows.values()) else "Speed"
+    last = "Less memory" if any(row.unit == "B" for row in rows.values()) else "Speed"
     return table([heading, *names, last], lines) if lines else ""
 
 
@@ -119,6 +122,57 @@ def efficiency(tables: Tables) -> str:
     rows = tables.get("efficiency", {})
     lines = [[case, *cells_of(row, STEP_COLUMNS)] for case, row in rows.items()]
     return table(["Efficiency", *STEP_COLUMNS], lines) if lines else ""
+
+
+def step_times(tables: Tables) -> str:
+    """Returns the times from which the efficiencies of the real model follow."""
+    headings = {
+        "hora": "hora",
+        DDP_ON_GLOO: DDP_ON_GLOO,
+        NO_COMMUNICATION: "No communication",
+        "Horovod": "Horovod",
+        f"Horovod, {NO_COMMUNICATION}": "No communication, Horovod's PyTorch",
+    }
+    rows = tables.get("step-time", {})
+    lines = [[case, *cells_of(row, list(headings))] for case, row in rows.items()]
+    return table(["Step", *headings.values()], lines) if lines else ""
+
+
+def compiled(tables: Tables) -> str:
+    """Returns the step times of an eager and a compiled model, with their efficiencies."""
+    lines = []
+    for case, row in tables.get("compiled", {}).items():
+        local = row.values[NO_COMMUNICATION]
+        times = map(row.values.get, ("hora", DDP_ON_GLOO))
+        cells = (f"{x:.2f} s ({local / x:.0%})" if x else "–" for x in times)
+        lines.append([case, *cells, f"{local:.2f} s"])
+    return table(["Step", "hora", DDP_ON_GLOO, "No communication"], lines) if lines else ""
+
+
+def summary(tables: Tables) -> str:
+    """Returns the README's conclusion, and its lines on where hora gains, ties and loses."""
+    if plot.RESTART_CASE not in tables.get("restarts", {}):
+        return ""
+
+    def speeds(case: str) -> str:
+        percent = tables["efficiency"][case].values
+        gloo, horovod = (percent["hora"] / percent[peer] for peer in (DDP_ON_GLOO, "Horovod"))
+        return (
+            f"ResNet-50 trains {gloo:.2f} times as fast as with DDP on Gloo, and {horovod:.2f} "
+            "times as fast as with Horovod."
+        )
+
+    restarts = [speedup(row)[0] for row in tables["restarts"].values()]
+    return (
+        "**hora waits no longer for the network than Horovod or DDP on Gloo, and it resumes a "
+        f"failed job {min(restarts):.1f} to {max(restarts):.1f} times as fast as torchrun.**\n\n"
+        "- hora **gains** across racks, because each gradient crosses their link once. "
+        f"{speeds(plot.RACKS_CASE)}\n"
+        "- hora nearly **ties** on one switch, whose links the other libraries fill too. "
+        f"{speeds(plot.SWITCH_CASE)}\n"
+        "- hora **loses** on a fast link, where its encryption costs time, and on a laptop, "
+        "where one process is usually faster than several."
+    )
 
 
 def horovod_script(tables: Tables) -> str:
@@ -175,22 +229,22 @@ def commits(tables: Tables) -> str:
 
 
 def runs(tables: Tables) -> str:
-    """Returns the machines of the runs, and the tables of a rare machine."""
-    names: dict[str, list[str]] = {}  # the table of each row
+    """Returns the machines of the runs, and the tables or rows of a rare machine."""
+    names: dict[str, list[str]] = {}  # for each row, its table, or its case if the table is mixed
     for name, rows in tables.items():
-        for row in rows.values():
-            machine = row.run.partition(", on ")[2]
-            names.setdefault(machine, []).append(name)
+        machines = {case: row.run.partition(", on ")[2] for case, row in rows.items()}
+        is_mixed = len(set(machines.values())) > 1
+        for case, machine in machines.items():
+            names.setdefault(machine, []).append(case if is_mixed else f"the table *{name}*")
     items: list[str] = []
     for machine in sorted(names, key=lambda each: -len(names[each])):
-        which = f": {', '.join(dict.fromkeys(names[machine]))}" if items else ""
+        which = f": {'; '.join(dict.fromkeys(names[machine]))}" if items else ""
         items.append(f"- {machine}{which}")
     return "\n".join(["`make bench` measured the figures on:", "", *items])
 
 
-def picture(tables: Tables, page: Path) -> str:
-    path = PLOT.relative_to(page.parent)
-    return f"![Times of hora and of other libraries]({path})" if plot.panels(tables) else ""
+def picture(tables: Tables) -> str:
+    return f"![Times of hora and of other libraries]({PLOT.name})" if plot.panels(tables) else ""
 
 
 def replace_block(page: str, name: str, content: str) -> str:
@@ -204,19 +258,27 @@ def replace_block(page: str, name: str, content: str) -> str:
 
 def render(tables: Tables) -> dict[Path, str]:
     """Returns the new text of each page."""
-    blocks = {name: comparison(heading, tables.get(name, {})) for name, heading in TABLES.items()}
-    blocks |= {"commits": commits(tables), "idle": idle(tables)}
-    blocks |= {"plot": picture(tables, PAGE), "sharded-update": sharded_update(tables)}
     algorithms = load(path_of("algorithms"))
-    blocks["runs"] = runs(tables | {x: algorithms[x] for x in ("compression", "stragglers")})
-    blocks["compression"] = compression(algorithms["compression"])
-    blocks["stragglers"] = stragglers(algorithms["stragglers"])
+    training = {name: comparison(x, tables.get(name, {})) for name, x in TRAINING_TABLES.items()}
+    training |= {
+        "efficiency": efficiency(tables),
+        "step-time": step_times(tables),
+        "compiled": compiled(tables),
+        "fine-tuning": fine_tuning(tables),
+        "horovod-script": horovod_script(tables),
+        "sharded-update": sharded_update(tables),
+        "compression": compression(algorithms["compression"]),
+        "stragglers": stragglers(algorithms["stragglers"]),
+        "commits": commits(tables),
+        "runs": runs(tables | {x: algorithms[x] for x in ("compression", "stragglers")}),
+    }
+    collectives = {
+        name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
+    }
+    collectives |= {"plot": picture(tables), "idle": idle(tables)}
+    blocks = {PAGE: training, COLLECTIVES_PAGE: collectives, README: {"summary": summary(tables)}}
     pages = {}
-    blocks["fine-tuning"] = fine_tuning(tables)
-    blocks["efficiency"] = efficiency(tables)
-    readme = {"horovod-script": horovod_script(tables)}
-    blocks |= readme
-    for path, contents in ((PAGE, blocks), (README, readme)):
+    for path, contents in blocks.items():
         pages[path] = path.read_text(encoding="utf-8")
         for name, content in contents.items():
             pages[path] = replace_block(pages[path], name, content)

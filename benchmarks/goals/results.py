@@ -80,6 +80,18 @@ def save(path: Path, tables: Tables, run: str) -> None:
     temporary.replace(path)
 
 
+def processor_model() -> str:
+    """Returns the name of this machine's processor."""
+    lines = Path("/proc/cpuinfo").read_text().splitlines()
+    models = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
+    return next(models, platform.machine())
+
+
+def processor_vendor() -> str:
+    """Returns the first word of the processor's name, such as "AMD" or "Intel"."""
+    return processor_model().split()[0].removesuffix("(R)")
+
+
 def describe_run() -> str:
     """Returns the date, commit, machine and versions of this run."""
     import torch
@@ -89,11 +101,9 @@ def describe_run() -> str:
     if torch.cuda.is_available():
         nccl = ".".join(map(str, torch.cuda.nccl.version()))
         gpu = f" and {torch.cuda.get_device_name(0)} (driver {driver_version()}, NCCL {nccl})"
-    lines = Path("/proc/cpuinfo").read_text().splitlines()
-    models = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
     return (
         f"{datetime.date.today()} at commit `{commit()}`, on {len(os.sched_getaffinity(0))} cores "
-        f"({next(models, platform.machine())}){gpu} with PyTorch {torch.__version__} "
+        f"({processor_model()}){gpu} with PyTorch {torch.__version__} "
         f"and Python {platform.python_version()}"
     )
 

@@ -30,6 +30,7 @@ from benchmarks.goals.results import (
     NO_COMMUNICATION,
     WITHOUT_TLS,
     format_size,
+    processor_vendor,
 )
 from benchmarks.goals.scaling_steps import Gradients
 from benchmarks.goals.sentences import labeled_sentences
@@ -42,6 +43,7 @@ FORKED = {
     WITHOUT_TLS: ("hora", {"HORA_DATA_PLANE": "auth"}),
     DDP_ON_HORA: ("DDP", {"HORA_REPLACE_GLOO": "1"}),
     DDP_ON_GLOO: ("DDP", {"HORA_REPLACE_GLOO": "0"}),
+    NO_COMMUNICATION: ("", {}),
 }
 WARMUP_STEPS = 2  # DDP rebuilds its buckets after the first step
 DISTANT_WARMUP_STEPS = 5  # TCP's windows grow during the first steps
@@ -49,6 +51,14 @@ PAUSE_S = 0.02  # before a step, so that all ranks start it together
 DISTANT_PAUSE_S = 0.003  # TCP shrinks the windows of idle connections
 QUICK_STEP_S = 0.05
 MAX_SLOWDOWN = 1.03
+# Emulated racks and distant hosts need more CPU time than two cores have. Their steps and their
+# networks are therefore slower by this factor, for all libraries.
+TIME_FACTOR = 3
+# The backend of torch.compile for each way to run a model, or "" for none.
+EAGER = "Eager"
+COMPILED = "`torch.compile(model)`"
+COMPILED_BY_HORA = '`torch.compile(model, backend="hora")`'
+BACKENDS = {EAGER: "", COMPILED: "inductor", COMPILED_BY_HORA: "hora"}
 HOROVOD_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 HOROVOD_STEPS = 10
 
@@ -79,6 +89,19 @@ def emulated_gradients() -> list[Gradients]:
 
 
 @contextmanager
+def forked_job(
+    network: Network, name: str, *, ranks_per_host: int = 1, is_real: bool = False
+) -> Iterator[Ranks]:
+    """Yields the initialized job of one of ``FORKED``."""
+    library, variables = FORKED[name]
+    variables = jobs.QUIET | {"HORA_RACKS": network.racks()} | variables
+    layout = [ranks_per_host] * len(network.names)
+    with fork_ranks(network, layout, variables, divides_cores=is_real, timeout_s=600) as job:
+        job.call(scaling_steps.init, library)
+        yield job
+
+
+@contextmanager
 def training_jobs(
     bench: Bench, network: Network, *, ranks_per_host: int = 1, is_real: bool = False
 ) -> Iterator[dict[str, Ranks]]:
@@ -87,18 +110,15 @@ def training_jobs(
     For real computation, each host has its own cores, and each release of PyTorch also gets a job
     without communication.
     """
-    forked = FORKED | ({NO_COMMUNICATION: ("", {})} if is_real else {})
     horovod = {"Horovod": "horovod"}
     if is_real:
         horovod[f"Horovod, {NO_COMMUNICATION}"] = ""
-    layout = [ranks_per_host] * len(network.names)
     started = {}
-    shared = jobs.QUIET | {"HORA_RACKS": network.racks()}
     with ExitStack() as stack:
-        for name, (library, variables) in forked.items():
-            ranks = fork_ranks(network, layout, shared | variables, divides_cores=is_real)
-            started[name] = stack.enter_context(ranks)
-            started[name].call(scaling_steps.init, library)
+        for name in FORKED:
+            if is_real or name != NO_COMMUNICATION:
+                job = forked_job(network, name, ranks_per_host=ranks_per_host, is_real=is_real)
+                started[name] = stack.enter_context(job)
         with bench.part():
             for name, library in horovod.items():
                 ranks = jobs.launch_horovod(
@@ -210,7 +230,7 @@ def real_resnet_scaling(bench: Bench) -> None:
     """Scaling efficiency of a real ResNet-18 on two hosts with a link of 1 Gbit/s."""
     jobs.require_hosts()
     workload = models.DIGITS if bench.is_quick else models.RESNET18
-    case = "ResNet-18, 2 hosts"
+    case = f"ResNet-18, 2 hosts ({processor_vendor()})"
     with (
         Network(2) as network,
         network.limited(1000),
@@ -218,8 +238,10 @@ def real_resnet_scaling(bench: Bench) -> None:
     ):
         for job in started.values():
             job.call(scaling_steps.prepare_real, workload)
-        seconds = {name: x.seconds for name, x in time_steps(bench, started, rounds=25).items()}
+        steps = time_steps(bench, started, rounds=25)
+    seconds = {name: step.seconds for name, step in steps.items()}
     bench.record("step-time", case, seconds)
+    bench.record("step-cpu", case, {name: step.cpu_s for name, step in steps.items()})
     baselines = {"Horovod": f"Horovod, {NO_COMMUNICATION}"}
     percent = {
         name: 100 * seconds[baselines.get(name, NO_COMMUNICATION)] / each
@@ -310,7 +332,12 @@ def emulated_efficiency(
     bench: Bench, setup: Setup, gradients: Gradients, step_s: float, *, ranks_per_host: int = 1
 ) -> dict[str, float]:
     """Returns the efficiency of each library in percent, for one model on one network."""
-    step_s = QUICK_STEP_S if bench.is_quick else step_s
+    if bench.is_quick:
+        step_s = QUICK_STEP_S
+    elif setup.delay_ms or setup.uplink_mbit:
+        step_s *= TIME_FACTOR
+        uplink_mbit = setup.uplink_mbit // TIME_FACTOR
+        setup = replace(setup, delay_ms=TIME_FACTOR * setup.delay_ms, uplink_mbit=uplink_mbit)
     with (
         emulated(bench, setup) as network,
         training_jobs(bench, network, ranks_per_host=ranks_per_host) as started,
@@ -349,3 +376,31 @@ def scaling_across_racks(bench: Bench) -> None:
     # The backward pass lasts about as long as the uplink needs to carry the gradients once.
     percent = emulated_efficiency(bench, RACKS, resnet, 5 / 6)
     check_efficiency(bench, f"{resnet.name}, 2 racks of 4 hosts", percent, 95)
+
+
+@goal("T10")
+def compiled_model_scaling(bench: Bench) -> None:
+    """Scaling efficiency of a real, compiled GPT on two hosts with a link of 1 Gbit/s."""
+    jobs.require_hosts()
+    workload = models.DIGITS if bench.is_quick else models.GPT_SGD
+    libraries = ("hora", DDP_ON_GLOO, NO_COMMUNICATION)
+    variants = [(case, library) for case in (EAGER, COMPILED) for library in libraries]
+    variants.append((COMPILED_BY_HORA, "hora"))
+    started = {}
+    with Network(2) as network, network.limited(1000), ExitStack() as stack:
+        for case, library in variants:
+            job = stack.enter_context(forked_job(network, library, is_real=True))
+            job.call(scaling_steps.prepare_real, workload, BACKENDS[case])
+            started[f"{case}, {library}"] = job
+        steps = time_steps(bench, started, rounds=11)
+    seconds: dict[str, dict[str, float]] = {case: {} for case in BACKENDS}
+    for case, library in variants:
+        seconds[case][library] = steps[f"{case}, {library}"].seconds
+    seconds[COMPILED_BY_HORA][NO_COMMUNICATION] = seconds[COMPILED][NO_COMMUNICATION]
+    for case, row in seconds.items():
+        bench.record("compiled", case, row)
+    efficiency = {case: row[NO_COMMUNICATION] / row["hora"] for case, row in seconds.items()}
+    ratio = efficiency[COMPILED_BY_HORA] / efficiency[EAGER]
+    bench.at_least("efficiency over that of the eager model", ratio, 1)
+    ratio = seconds[COMPILED][DDP_ON_GLOO] / seconds[COMPILED_BY_HORA]["hora"]
+    bench.at_least(f"speedup over {DDP_ON_GLOO}", ratio, 1)

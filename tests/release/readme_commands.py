@@ -1,10 +1,8 @@
 """Runs the README's commands, with real training scripts, in the environment of this interpreter.
 
-`make release` runs this file with each package that it has installed. The commands change the
-environment, because they install `horovodrun`.
+`make release` runs this file with each package that it has installed.
 """
 
-import os
 import subprocess
 import sys
 import tempfile
@@ -42,17 +40,26 @@ rank, size, model = hvd.rank(), hvd.size(), layer
 optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 {STEP}
 """
+HORA = HOROVOD.replace("horovod.torch", "hora.torch")
 
 
 def readme_commands():
     blocks = [each for each in manual.ALL if (each.page, each.language) == ("README.md", "console")]
     lines = [line.removeprefix("$ ") for block in blocks for line in block.text.splitlines()]
     # The installation of the package takes the place of the commands that build a clone.
-    return [line for line in lines if line and not line.startswith(("pip install", "make "))]
+    # test_manual_hosts.py runs the command for two hosts.
+    omitted = ("pip install", "make ", "horarun -H")
+    return [line for line in lines if line and not line.startswith(omitted)]
+
+
+def script_for(command):
+    if "--horovod" in command:
+        return HOROVOD
+    return GLOO if "--replace-gloo" in command else HORA
 
 
 def run(command, folder):
-    (folder / "train.py").write_text(HOROVOD if "horovod" in command else GLOO)
+    (folder / "train.py").write_text(script_for(command))
     path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
     done = subprocess.run(
         ["bash", "-ec", command],
@@ -75,7 +82,6 @@ def main():
     commands = readme_commands()
     assert commands, "the README has no commands"
     with tempfile.TemporaryDirectory() as folder:
-        os.symlink(manual.ROOT / "examples", Path(folder) / "examples")
         for command in commands:
             run(command, Path(folder))
 

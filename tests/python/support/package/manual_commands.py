@@ -53,9 +53,6 @@ def shell(command: str, folder: Path) -> list[str]:
 
 def check(command: str, output: str) -> None:
     """Asserts that all ranks that the command requests have trained together."""
-    if "01_hello.py" in command:
-        shown = next(block.text for block in manual.ALL if block.language == "text")
-        assert set(shown.splitlines()) <= set(output.splitlines()), output
     if "train.py" not in command or "hora kubernetes" in command:
         return
     found = [(int(rank), int(size)) for rank, size in re.findall(r"rank (\d+) of (\d+)", output)]

@@ -64,7 +64,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     steps["One process"] = 1.0
     later["steps"] = {"`ShardedUpdate`, MLP": Row(steps)}
     results.save(path, later, RUN.format("def5678"))
-    page, _ = report.render(results.load(path)).values()
+    page = "".join(report.render(results.load(path)).values())
     assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× MPI |\n" in page
     assert "| broadcast, 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |\n" in page
     assert "| MLP | 0.75× | 1.50× |" in page
@@ -84,21 +84,67 @@ def test_pages_show_horovod_beside_hora():
         "step": Row(times),
         "no communication": Row(dict.fromkeys(times, 0.5)),
     }
-    page, readme = report.render(tables).values()
+    page = "".join(report.render(tables).values())
     assert "| allreduce, 1 MiB | 1,000 ms | 3,000 ms | 2,500 ms | 2.5× Horovod |" in page
     assert "| BERT | 96% | – | 84% | 85% | – |" in page
-    for text in (page, readme):
-        assert "| hora | 1.00 s | 0.50 s |\n| Horovod | 2.50 s | 0.50 s |" in text
+    assert "| hora | 1.00 s | 0.50 s |\n| Horovod | 2.50 s | 0.50 s |" in page
 
 
-def test_chart_shows_the_saved_figures(tmp_path):
-    plot.draw_chart(
-        {"restarts": {"Lost rank": Row({"hora": 1.5, "torchrun": 7.5})}}, tmp_path / "a.svg"
+def test_chart_and_summary_show_the_same_figures(tmp_path):
+    percent = Row({"hora": 96, "Horovod": 80, "DDP on Gloo": 64}, "%")
+    tables = {"efficiency": dict.fromkeys(plot.CHART_NETWORKS, percent)}
+    tables["restarts"] = {plot.RESTART_CASE: Row({"hora": 1.5, "torchrun": 7.5})}
+    plot.draw_chart(tables, tmp_path / "chart.svg")
+    chart = (tmp_path / "chart.svg").read_text()
+    assert all(f">{label}<" in chart for label in ("4 %", "20 %", "36 %", "1.5 s", "7.5 s"))
+    readme = report.render(tables)[report.README]
+    assert "5.0 times as fast as torchrun" in readme
+    assert "1.50 times as fast as with DDP" in readme
+    assert "1.20 times as fast as with Horovod" in readme
+
+
+def test_saved_figures_support_the_conclusion_of_the_readme():
+    rows = results.load(results.path_of("comparisons"))["efficiency"]
+    for case in plot.CHART_NETWORKS:
+        assert max(plot.CHART_LIBRARIES, key=rows[case].values.get) == "hora"
+
+
+def test_method_names_the_rows_of_another_machine():
+    common, rare = (Row({}, run=f"today, on {machine}") for machine in ("one chip", "another chip"))
+    tables = {"mixed": {"a": common, "b": common, "c": common, "d": rare}, "rare": {"e": rare}}
+    assert report.runs(tables).endswith("- one chip\n- another chip: d; the table *rare*")
+
+
+def test_slowed_networks_keep_the_proportion_of_step_and_network(monkeypatch):
+    for name in ("emulated", "training_jobs", "time_emulated"):
+        monkeypatch.setattr(scaling_goals, name, mock.MagicMock())
+    setup = network_goals.Setup(delay_ms=10, uplink_mbit=300)
+    scaling_goals.emulated_efficiency(Bench(), setup, mock.Mock(), step_s=2)
+    assert scaling_goals.emulated.call_args.args[1] == network_goals.Setup(
+        delay_ms=30, uplink_mbit=100
     )
-    assert all(f">{x}<" in (tmp_path / "a.svg").read_text() for x in ("Lost rank", "1.5", "7.5"))
+    assert scaling_goals.time_emulated.call_args.args[3] == 6
 
 
-def test_every_network_and_the_tied_embeddings_reach_the_page_and_the_chart(monkeypatch, tmp_path):
+def test_compiled_model_is_compared_with_its_compiled_step_without_communication(monkeypatch):
+    def time_steps(_, started, rounds):
+        local = {name: 1.0 if name.startswith("Eager") else 0.8 for name in started}
+        extra = {name: 0 if name.endswith("no communication") else 0.2 for name in started}
+        return {name: scaling_goals.Step(local[name] + extra[name], 0, 0) for name in started}
+
+    monkeypatch.setattr(scaling_goals, "time_steps", time_steps)
+    for name in ("jobs", "Network", "forked_job"):
+        monkeypatch.setattr(scaling_goals, name, mock.MagicMock())
+    outcome = Bench().measure(GOALS["T10"])
+    assert outcome.status == "MISSED"
+    assert report.compiled(outcome.tables).splitlines()[2:] == [
+        "| Eager | 1.20 s (83%) | 1.20 s (83%) | 1.00 s |",
+        "| `torch.compile(model)` | 1.00 s (80%) | 1.00 s (80%) | 0.80 s |",
+        '| `torch.compile(model, backend="hora")` | 1.00 s (80%) | – | 0.80 s |',
+    ]
+
+
+def test_every_network_and_the_tied_embeddings_reach_the_page(monkeypatch, tmp_path):
     percent = {"hora": 96, "Horovod": 61, "DDP on Gloo": 78, "DDP on hora": 87}
     runs = {"hora": {"seconds": 12.3, "loss": 3.0}, "Gloo": {"seconds": 24.6, "loss": 3.0}}
     monkeypatch.setattr(scaling_goals, "emulated_efficiency", lambda *_, **__: percent)
@@ -109,13 +155,10 @@ def test_every_network_and_the_tied_embeddings_reach_the_page_and_the_chart(monk
     path = tmp_path / "comparisons.json"
     for name in ("T7", "T8", "T9", "N8"):
         results.save(path, Bench().measure(GOALS[name]).tables, RUN.format("abc1234"))
-    page, _ = report.render(results.load(path)).values()
-    plot.draw_chart(results.load(path), tmp_path / "chart.svg")
-    chart = (tmp_path / "chart.svg").read_text()
+    page = report.render(results.load(path))[report.PAGE]
     for hosts in ("6 distant hosts (40 ms)", "2 hosts of 3 ranks", "2 racks of 4 hosts"):
-        assert f"{hosts} | 96% | – | 61% | 78% | 87% |" in page and f">{hosts}<" in chart
+        assert f"{hosts} | 96% | – | 61% | 78% | 87% |" in page
     assert "| Racks | 12,300 ms | 24,600 ms | 2.0× Gloo |" in page
-    assert all(f">{text}<" in chart for text in (*percent, "87", "12.3"))
     runs["hora"]["loss"] = 3.1
     assert Bench().measure(GOALS["N8"]).status == "FAILED"
 
