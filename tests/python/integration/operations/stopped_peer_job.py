@@ -75,6 +75,7 @@ def handler_calls_hora(job: Job) -> None:
 
 def handler_raises(job: Job) -> None:
     """The script drops the tensor and the handle, which the transfer still uses."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores SIGINT
     signal_soon(lambda: signal.raise_signal(signal.SIGINT))
     try:
         job.submit().wait()
