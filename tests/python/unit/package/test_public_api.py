@@ -72,18 +72,22 @@ def accepts_old_calls(old, new):
 def test_module_keeps_its_names_and_parameters(package, module):
     framework = missing_framework(module)
     source = public_api.find_module(package, MOVED.get(module, module))
-    current = {}
+    declared = {}
     for name in {re.match(r"\w+", entry)[0] for entry in RELEASED[f"name {module}"]}:
         # The source also has the names that only a type checker sees.
         if name in source.members and (framework or imported_api(module, name)):
-            current |= public_api.describe(name, source[name])
+            declared |= public_api.describe(name, source[name])
     broken = []
     for entry in RELEASED[f"name {module}"]:
         name, is_function, parameters = entry.rstrip(")").partition("(")
-        # The import may create the name, or a decorator may set the signature of a forwarder.
-        is_unknown = current.get(name) is None or current[name][-2:] == ["*args", "**kwargs"]
+        current = declared
+        # The import may create the name, or a decorator may set the signature of a forwarder. An
+        # entry that records the forwarder itself is compared with the source.
+        is_forwarder = (declared.get(name) or [])[-2:] == ["*args", "**kwargs"]
+        is_recorded_as_forwarder = parameters.endswith("*args,**kwargs")
+        is_unknown = declared.get(name) is None or (is_forwarder and not is_recorded_as_forwarder)
         if is_unknown and not framework:
-            current |= imported_api(module, name)
+            current = declared | imported_api(module, name)
         if name not in current:
             broken.append(f"{name} is missing")
         elif is_function and current[name] is not None:
