@@ -43,7 +43,6 @@ FORKED = {
     WITHOUT_TLS: ("hora", {"HORA_DATA_PLANE": "auth"}),
     DDP_ON_HORA: ("DDP", {"HORA_REPLACE_GLOO": "1"}),
     DDP_ON_GLOO: ("DDP", {"HORA_REPLACE_GLOO": "0"}),
-    NO_COMMUNICATION: ("", {}),
 }
 WARMUP_STEPS = 2  # DDP rebuilds its buckets after the first step
 DISTANT_WARMUP_STEPS = 5  # TCP's windows grow during the first steps
@@ -92,8 +91,8 @@ def emulated_gradients() -> list[Gradients]:
 def forked_job(
     network: Network, name: str, *, ranks_per_host: int = 1, is_real: bool = False
 ) -> Iterator[Ranks]:
-    """Yields the initialized job of one of ``FORKED``."""
-    library, variables = FORKED[name]
+    """Yields the initialized job of one of ``FORKED``, or one without communication."""
+    library, variables = ("", {}) if name == NO_COMMUNICATION else FORKED[name]
     variables = jobs.QUIET | {"HORA_RACKS": network.racks()} | variables
     layout = [ranks_per_host] * len(network.names)
     with fork_ranks(network, layout, variables, divides_cores=is_real, timeout_s=600) as job:
@@ -115,10 +114,9 @@ def training_jobs(
         horovod[f"Horovod, {NO_COMMUNICATION}"] = ""
     started = {}
     with ExitStack() as stack:
-        for name in FORKED:
-            if is_real or name != NO_COMMUNICATION:
-                job = forked_job(network, name, ranks_per_host=ranks_per_host, is_real=is_real)
-                started[name] = stack.enter_context(job)
+        for name in [*FORKED, NO_COMMUNICATION] if is_real else FORKED:
+            job = forked_job(network, name, ranks_per_host=ranks_per_host, is_real=is_real)
+            started[name] = stack.enter_context(job)
         with bench.part():
             for name, library in horovod.items():
                 ranks = jobs.launch_horovod(
