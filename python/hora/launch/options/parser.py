@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from hora.config.env_vars import REPLACE_GLOO
 from hora.config.parsers import did_you_mean, expanded_path, int_in_range
@@ -92,6 +93,15 @@ class OptionParser(argparse.ArgumentParser):
         }
 
 
+class _Topic(NamedTuple):
+    """A group of options in --help-all."""
+
+    title: str
+    options: Sequence[Option]
+    description: str | None = None
+    exclusive_options: Sequence[Option] = ()  # a command line may have only one of these
+
+
 def _new_parser(program: str, epilog: str) -> OptionParser:
     return OptionParser(
         prog=program,
@@ -106,7 +116,7 @@ def _new_parser(program: str, epilog: str) -> OptionParser:
 
 def short_help(program: str) -> str:
     """Returns the text of --help, which has only the examples and the common options."""
-    options = (*_JOB, *_OUTPUT, *SSH, *flags.NETWORK, *ELASTIC, *_DIAGNOSTICS)
+    options = [option for topic in _TOPICS for option in topic.options]
     parser = _new_parser(program, "An option marked [NAME] sets that variable for the ranks.")
     common = parser.add_argument_group("common options")
     add_options(common, [option for option in options if option.flags[0] in _COMMON_FLAGS])
@@ -118,25 +128,12 @@ def build_parser(program: str) -> OptionParser:
     parser = _new_parser(program, _EPILOG)
     common = parser.add_argument_group("common options")
     parser.add_argument_group("advanced options", _ADVANCED_DESCRIPTION)
-
-    def add_topic(title: str, options: Sequence[Option], description: str | None = None) -> None:
-        topic = parser.add_argument_group(title, description)
-        for option in options:
-            add_options(common if option.flags[0] in _COMMON_FLAGS else topic, [option])
-
-    add_topic("job", _JOB)
-    add_topic("output", _OUTPUT)
-    add_topic("CPUs", flags.CPUS)
-    add_topic("GPUs", flags.GPUS)
-    add_topic("several hosts, over ssh", SSH)
-    add_topic("several hosts, with one horarun on each (like torchrun)", NODES)
-    launchers = parser.add_argument_group("Slurm and MPI")
-    add_options(launchers.add_mutually_exclusive_group(), LAUNCHERS)
-    add_options(launchers, LAUNCHER_ARGUMENTS)
-    add_topic("network", flags.NETWORK)
-    add_topic("fault-tolerant (elastic) jobs", ELASTIC, _ELASTIC_DESCRIPTION)
-    add_topic("timeouts, in seconds", flags.TIMEOUTS)
-    add_topic("diagnostics", _DIAGNOSTICS)
+    for topic in _TOPICS:
+        group = parser.add_argument_group(topic.title, topic.description)
+        if topic.exclusive_options:
+            add_options(group.add_mutually_exclusive_group(), topic.exclusive_options)
+        for option in topic.options:
+            add_options(common if option.flags[0] in _COMMON_FLAGS else group, [option])
     flags.add_horovod_flags(parser)
     return parser
 
@@ -222,3 +219,16 @@ _DIAGNOSTICS = (
     Option(("--help", "-h"), "print the examples and the common options, and exit"),
     Option(("--help-all",), "print all options and exit", action="help"),
 )  # fmt: skip
+_TOPICS = (
+    _Topic("job", _JOB),
+    _Topic("output", _OUTPUT),
+    _Topic("CPUs", flags.CPUS),
+    _Topic("GPUs", flags.GPUS),
+    _Topic("several hosts, over ssh", SSH),
+    _Topic("several hosts, with one horarun on each (like torchrun)", NODES),
+    _Topic("Slurm and MPI", LAUNCHER_ARGUMENTS, exclusive_options=LAUNCHERS),
+    _Topic("network", flags.NETWORK),
+    _Topic("fault-tolerant (elastic) jobs", ELASTIC, _ELASTIC_DESCRIPTION),
+    _Topic("timeouts, in seconds", flags.TIMEOUTS),
+    _Topic("diagnostics", _DIAGNOSTICS),
+)
