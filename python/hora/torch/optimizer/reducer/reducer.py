@@ -347,7 +347,7 @@ class GradientReducer:
     @property
     def is_pending_in_place(self) -> bool:
         """Whether pending gradients belong to their reductions, and must not change."""
-        return self.pending and self._tracked.is_in_place
+        return self.pending and self._tracked.has_in_place_hook
 
     @property
     def is_reduced(self) -> bool:
@@ -688,7 +688,7 @@ class GradientReducer:
 
     def _on_suspend(self) -> None:
         self._set_step_guard(False)
-        if self.pending and not self._tracked.is_in_place:  # the other reducer changes them
+        if self.pending and not self._tracked.has_in_place_hook:  # the other reducer changes them
             self._reductions.abandon()
             self._reductions.reset()
 

@@ -174,7 +174,7 @@ class Reductions:
     def withdrawable(self) -> frozenset[int]:
         """Returns those of ``sent`` that the present ranks can discard together."""
         copies = frozenset(self._sender.copies()).difference(self._sender.lost_copies())
-        has_weight = self._factor.is_sent and not self._parameters.is_in_place
+        has_weight = self._factor.is_sent and not self._parameters.has_in_place_hook
         return copies | {WHOLE_STEP} if has_weight else copies
 
     def find_stale(self) -> list[int]:
@@ -252,7 +252,7 @@ class Reductions:
         self._sender.flush()
         copies = set(self._sender.copies())
         self.discard([state for state in self._parameters.states if state.index not in copies])
-        if self._parameters.is_in_place:
+        if self._parameters.has_in_place_hook:
             self.forget_factor()
         self._discard_lost()
 

@@ -92,7 +92,7 @@ class TrackedParameters:
         self.instances.add(self)
 
     @property
-    def is_in_place(self) -> bool:
+    def has_in_place_hook(self) -> bool:
         """Whether any hook starts a reduction in place."""
         return any(state.overlap == _core.Overlap.IN_PLACE for state in self.states)
 
@@ -197,7 +197,7 @@ class TrackedParameters:
         """Like ``claim``, but raises ``UsageError`` if a gradient cannot be reduced twice."""
         for other in self._rivals():
             may_have_summed = other.settings.is_active and not self._encoding.is_average
-            if may_have_summed or (other._is_ready and other.is_in_place):
+            if may_have_summed or (other._is_ready and other.has_in_place_hook):
                 raise UsageError(f"a gradient cannot be reduced: {SHARED_CAUSE}")
         self.claim()
 
