@@ -332,16 +332,22 @@ def emulated_efficiency(
     """Returns the efficiency of each library in percent, for one model on one network."""
     if bench.is_quick:
         step_s = QUICK_STEP_S
-    elif setup.delay_ms or setup.uplink_mbit:
-        step_s *= TIME_FACTOR
-        uplink_mbit = setup.uplink_mbit // TIME_FACTOR
-        setup = replace(setup, delay_ms=TIME_FACTOR * setup.delay_ms, uplink_mbit=uplink_mbit)
     with (
         emulated(bench, setup) as network,
         training_jobs(bench, network, ranks_per_host=ranks_per_host) as started,
     ):
         steps = time_emulated(bench, started, gradients, step_s, is_distant=setup.delay_ms > 0)
     return {name: 100 * step_s / step.seconds for name, step in steps.items()}
+
+
+def slowed_efficiency(
+    bench: Bench, setup: Setup, gradients: Gradients, step_s: float
+) -> dict[str, float]:
+    """Like ``emulated_efficiency``, but the step and the network are slower by ``TIME_FACTOR``."""
+    factor = 1 if bench.is_quick else TIME_FACTOR
+    uplink_mbit = setup.uplink_mbit // factor
+    setup = replace(setup, delay_ms=factor * setup.delay_ms, uplink_mbit=uplink_mbit)
+    return emulated_efficiency(bench, setup, gradients, factor * step_s)
 
 
 @goal("T7")
@@ -352,7 +358,7 @@ def scaling_on_distant_hosts(bench: Bench) -> None:
         case = f"{gradients.name}, {hosts} distant hosts ({round_trip_ms} ms)"
         setup = replace(DISTANT, hosts=hosts, delay_ms=round_trip_ms / 2)
         with bench.part():
-            percent = emulated_efficiency(bench, setup, gradients, step_s)
+            percent = slowed_efficiency(bench, setup, gradients, step_s)
             check_efficiency(bench, case, percent, 90)
             ratio = percent["hora"] / percent[DDP_ON_HORA]
             bench.at_least(f"{case}, efficiency over that of {DDP_ON_HORA}", ratio, 1)
@@ -372,7 +378,7 @@ def scaling_across_racks(bench: Bench) -> None:
     """Scaling efficiency across two racks, with emulated computation."""
     resnet, _ = emulated_gradients()
     # The backward pass lasts about as long as the uplink needs to carry the gradients once.
-    percent = emulated_efficiency(bench, RACKS, resnet, 5 / 6)
+    percent = slowed_efficiency(bench, RACKS, resnet, 5 / 6)
     check_efficiency(bench, f"{resnet.name}, 2 racks of 4 hosts", percent, 95)
 
 

@@ -119,7 +119,7 @@ def test_slowed_networks_keep_the_proportion_of_step_and_network(monkeypatch):
     for name in ("emulated", "training_jobs", "time_emulated"):
         monkeypatch.setattr(scaling_goals, name, mock.MagicMock())
     setup = network_goals.Setup(delay_ms=10, uplink_mbit=300)
-    scaling_goals.emulated_efficiency(Bench(), setup, mock.Mock(), step_s=2)
+    scaling_goals.slowed_efficiency(Bench(), setup, mock.Mock(), step_s=2)
     assert scaling_goals.emulated.call_args.args[1] == network_goals.Setup(
         delay_ms=30, uplink_mbit=100
     )
