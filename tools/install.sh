@@ -31,7 +31,16 @@ install_editable() {
   pip wheel --wheel-dir build/develop "${settings[@]}" . &&
     cmake --install build/release --component python --prefix "$PWD/python" &&
     pip install --force-reinstall --config-settings=wheel.cmake=false \
-      --config-settings=editable.mode=inplace --editable .
+      --config-settings=editable.mode=inplace --editable . &&
+    remove_import_hook
+}
+
+# The import hook of scikit-build-core takes precedence over PYTHONPATH, through which some tests
+# select a copy of hora. The same .pth file also adds python/ to sys.path, which is sufficient.
+remove_import_hook() {
+  local packages
+  packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+  sed -i '/^import /d' "$packages/_editable_skbc_hora.pth"
 }
 
 if ! "$install" 2>&1 | tee "$log" | "$python" tools/show_progress.py; then
