@@ -19,9 +19,10 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from regression import DEADLINE_S, HORARUN, needs, run
+from regression import HORARUN, needs, run
 from torch import nn
 
+DEADLINE_S = 900  # the job trains about 300 times, which takes 2 minutes on 2 idle cores
 pytestmark = [needs("pytorch_optimizer", "torchao", "einops"), pytest.mark.timeout(DEADLINE_S + 30)]
 
 STEPS = 12  # Lookahead synchronizes after 5 steps, and AdaShift starts after 10
@@ -166,7 +167,7 @@ def main(folder: Path) -> None:
 def results(tmp_path_factory):
     """The results of each rank."""
     folder = tmp_path_factory.mktemp("optimizers")
-    run(HORARUN, __file__, folder)
+    run(HORARUN, __file__, folder, deadline_s=DEADLINE_S)
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(2)]
 
 
