@@ -138,8 +138,9 @@ def test_different_lists_of_racks_fail_all_ranks():
 @pytest.mark.parametrize("data_plane", ["tls", "auth"])
 def test_job_survives_resets_of_all_its_connections(data_plane):
     with job([1, 2, 1], {"HORA_DATA_PLANE": data_plane}) as (_, ranks):
-        ranks.call(on_faulty_rank.allreduce_during_resets, 8)
-        assert min(ranks.call(on_faulty_rank.reset_connections)) > 0
+        assert min(ranks.call(on_faulty_rank.allreduce_during_resets, 8)) > 0
+        # All ranks reset at once, so the peers of a rank may leave it no connection to reset.
+        assert sum(ranks.call(on_faulty_rank.reset_connections)) > 0
         ranks.call(on_rank.check_subgroup_and_asynchronous_calls)
         ranks.call(dist.destroy_process_group)
 

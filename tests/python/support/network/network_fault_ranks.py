@@ -70,15 +70,18 @@ def reset_connections() -> int:
     return count
 
 
-def allreduce_during_resets(rounds: int) -> None:
+def allreduce_during_resets(rounds: int) -> int:
+    """Lets the ranks reset their connections in turn. Returns how many this rank has reset."""
     rank, size = dist.get_rank(), dist.get_world_size()
+    count = 0
     for index in range(rounds):
         work = dist.all_reduce(tensor := values(rank, 1 << 20), async_op=True)
         if rank == index % size:
-            reset_connections()
+            count += reset_connections()
         work.wait()
         check("all_reduce", tensor, sum(values(each, 1 << 20) for each in range(size)))
     allreduce_buckets(1, 1)
+    return count
 
 
 def bits_of_sums(counts: tuple[int, ...]) -> set[bytes]:
