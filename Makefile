@@ -57,7 +57,7 @@ REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help help-all run setup build install develop install-newest-torch install-ecosystem-ci test-quick test test-all ci test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
+.PHONY: help help-all run setup build install develop install-newest-torch install-ecosystem-ci test-quick test test-all ci ci-full test-newest-ci test-cuda-ci test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
   bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm record-api release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -119,8 +119,11 @@ test-all: test ## Run test, test-extended and test-launchers
 	$(MAKE) test-extended
 	$(MAKE) test-launchers
 
-ci: ## Run .ci/run, the whole CI suite (needs root; an hour on 2 cores)
+ci: ## Run .ci/run, the checks that every commit must pass (needs root; up to an hour on 2 cores)
 	.ci/run
+
+ci-full: ## Run ci with all repeats and whole jobs, AddressSanitizer and the fuzz targets (up to 2 hours)
+	.ci/run --full
 
 test-launchers: $(INSTALL) ## Run every kind of program under every launcher on two hosts (needs root)
 	$(BIN)/python -m pytest -v -p no:cacheprovider --slow tests/python/integration/rendezvous/test_launchers.py
@@ -139,6 +142,9 @@ install-newest-torch: $(SETUP) ## Install the newest PyTorch into build/torch/ne
 
 test-newest: $(INSTALL) ## Run the Python suite on the newest PyTorch (3 GB), except the basic tests that use no PyTorch
 	for suite in basic extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
+
+test-newest-ci: $(INSTALL) ## Run the parts of test-newest that every commit must pass
+	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh ci newest
 
 test-oldest: $(INSTALL) ## Run the tests marked torch_version on the oldest PyTorch that the backend supports
 	tools/run_python_tests.sh torch_version oldest
@@ -208,6 +214,9 @@ build-cuda-simulator: install-newest-torch ## Build the simulated CUDA runtime f
 
 test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulated GPUs; HOROVOD=checkout adds its suite
 	tools/test_cuda.sh $(HOROVOD)
+
+test-cuda-ci: $(INSTALL) ## Run test-cuda without its repeats on other numbers of ranks and hosts
+	tools/test_cuda.sh --no-repeats
 
 test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
 	tools/test_ecosystem.sh "$(VENV)" all

@@ -8,6 +8,7 @@
 #   quick           the unit tests and the parallel tests of basic
 #   basic           the tests of `make test`
 #   extended        all other tests
+#   ci              the parts of basic and extended that CI runs on the newest PyTorch
 #   torch_version   the tests with this marker. Without RELEASE, only those that basic omits
 #   torch_api       the tests with this marker
 # RELEASE is a folder of tools/torch_releases. The default is the PyTorch of the python on PATH.
@@ -39,6 +40,9 @@ folder=tests/python/parallel
 }
 # Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
+# Of these tests of whole jobs, the suite ci runs only the smoke tests.
+full_ci_only=(tests/python/integration/{cli,diagnosis,rendezvous,tooling} tests/python/ecosystem
+  tests/chaos/test_{gloo_comparison,scenarios}.py)
 
 # NAME ARGUMENT...: runs pytest without a launcher.
 run_here() {
@@ -133,10 +137,26 @@ run_basic() {
     # The launcher tests and the whole jobs spend much of their time waiting.
     run_here launch -n "$((cores + 1))" --maxprocesses 12 -m "not extended" tests/python/launch
   fi
-  run_here smoke_jobs -n 3 --timeout 330 -m "smoke$release_filter" "${jobs[@]}"
+  run_smoke_jobs
 }
 
 run_extended() {
+  run_extended_on_one_host
+  run_over_other_backends
+  run_extended_jobs
+}
+
+run_ci() {
+  run_here unit -n "$cores" -m "torch_version and not extended" tests/python/{unit,launch}
+  run_over_memory np2 2 basic
+  run_smoke_jobs
+  run_extended_on_one_host
+  run_extended_jobs "${full_ci_only[@]}"
+}
+
+run_smoke_jobs() { run_here smoke_jobs -n 3 --timeout 330 -m "smoke$release_filter" "${jobs[@]}"; }
+
+run_extended_on_one_host() {
   # A single rank needs one core, so run the remaining tests of one process at the same time.
   set -m # start a process group, so that one kill stops all of its processes
   run_over_memory np1 1 size_dependent &
@@ -149,6 +169,9 @@ run_extended() {
   trap - EXIT
   run_over_memory np2_extended 2 extended
   run_over_memory np4 4 size_dependent
+}
+
+run_over_other_backends() {
   run_over flat-tcp backend_dependent
   if has_plugin hora_gloo; then
     run_over flat-gloo brief
@@ -157,10 +180,16 @@ run_extended() {
   fi
   run_over_mpi openmpi brief --oversubscribe --bind-to none
   run_over_mpi mpich brief
+}
+
+# [PATH...]: runs the extended tests of whole jobs, except those in these files and folders.
+run_extended_jobs() {
+  local path selection=("${jobs[@]}")
+  for path; do selection+=(--deselect "$path"); done
   # Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests follow.
-  run_here jobs -n 3 -m "not smoke and not cpu_bound" "${jobs[@]}"
+  run_here jobs -n 3 -m "not smoke and not cpu_bound" "${selection[@]}"
   run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 \
-    -m "not smoke and cpu_bound" "${jobs[@]}"
+    -m "not smoke and cpu_bound" "${selection[@]}"
 }
 
 # MARKER: runs the tests that have this marker. It continues after a failed part, to show all that a
@@ -205,9 +234,9 @@ use_release() {
 }
 
 case $suite in
-quick | basic | extended) run_suite=("run_$suite") ;;
+quick | basic | extended | ci) run_suite=("run_$suite") ;;
 torch_version | torch_api) run_suite=(run_marked "$suite") ;;
-*) echo "usage: $0 quick|basic|extended|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
+*) echo "usage: $0 quick|basic|extended|ci|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
 esac
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 if [ -n "$release" ]; then use_release "$release"; fi

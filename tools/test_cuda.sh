@@ -2,7 +2,9 @@
 # Tests the installed hora with PyTorch's CUDA build on simulated GPUs. The first run installs that
 # build into build/torch/newest. Prints one line per part; the full output is in build/cuda/logs.
 #
-# Usage: tools/test_cuda.sh [HOROVOD_CHECKOUT]   (a checkout adds Horovod's PyTorch suite)
+# Usage: tools/test_cuda.sh [--no-repeats | HOROVOD_CHECKOUT]
+#   --no-repeats       runs the tests of tests/gpu only on two ranks of one host
+#   HOROVOD_CHECKOUT   adds Horovod's PyTorch suite
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -32,6 +34,7 @@ part() {
 
 part simulator python "${pytest[@]}" tests/cuda_simulator
 part np2 horarun -np 2 python "${pytest[@]}" tests/gpu
+if [ "${1:-}" = --no-repeats ]; then exit 0; fi
 size_dependent=("${pytest[@]}" -m depends_on_size tests/gpu)
 HORA_NCCL_SINGLE_RANK=1 part np1 horarun -np 1 python "${size_dependent[@]}"
 part np4 horarun -np 4 python "${size_dependent[@]}"

@@ -1,4 +1,4 @@
-# The whole CI suite, .ci/run, on the default branch.
+# The whole CI suite, .ci/run --full, on the default branch.
 name: Nightly
 
 on:
@@ -28,7 +28,7 @@ jobs:
           path: ${{ env.CCACHE_DIR }}
           key: ccache-${{ github.sha }}
           restore-keys: ccache-
-      - run: make ci
+      - run: make ci-full
       - uses: actions/upload-artifact@v4
         if: failure()
         with:
