@@ -119,10 +119,10 @@ test-all: test ## Run test, test-extended and test-launchers
 	$(MAKE) test-extended
 	$(MAKE) test-launchers
 
-ci: ## Run .ci/run, the checks that every commit must pass (needs root; up to an hour on 2 cores)
+ci: ## Run .ci/run, the checks that every commit must pass (needs root; about an hour on 2 slow cores)
 	.ci/run
 
-ci-full: ## Run ci with all repeats and whole jobs, AddressSanitizer and the fuzz targets (up to 2 hours)
+ci-full: ## Run ci with all repeats and whole jobs, test-install, asan-ci and fuzz (up to 2 hours)
 	.ci/run --full
 
 test-launchers: $(INSTALL) ## Run every kind of program under every launcher on two hosts (needs root)
@@ -215,8 +215,8 @@ build-cuda-simulator: install-newest-torch ## Build the simulated CUDA runtime f
 test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulated GPUs; HOROVOD=checkout adds its suite
 	tools/test_cuda.sh $(HOROVOD)
 
-test-cuda-ci: $(INSTALL) ## Run test-cuda without its repeats on other numbers of ranks and hosts
-	tools/test_cuda.sh --no-repeats
+test-cuda-ci: $(INSTALL) ## Run the parts of test-cuda that every commit must pass
+	tools/test_cuda.sh --ci
 
 test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
 	tools/test_ecosystem.sh "$(VENV)" all

@@ -2,8 +2,8 @@
 # Tests the installed hora with PyTorch's CUDA build on simulated GPUs. The first run installs that
 # build into build/torch/newest. Prints one line per part; the full output is in build/cuda/logs.
 #
-# Usage: tools/test_cuda.sh [--no-repeats | HOROVOD_CHECKOUT]
-#   --no-repeats       runs the tests of tests/gpu only on two ranks of one host
+# Usage: tools/test_cuda.sh [--ci | HOROVOD_CHECKOUT]
+#   --ci               omits the simulator's tests of whole jobs, and the repeats of tests/gpu
 #   HOROVOD_CHECKOUT   adds Horovod's PyTorch suite
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -32,9 +32,11 @@ part() {
   echo "test_cuda: $name: $summary ($((SECONDS - start)) s)"
 }
 
-part simulator python "${pytest[@]}" tests/cuda_simulator
+simulator_tests=(tests/cuda_simulator)
+if [ "${1:-}" = --ci ]; then simulator_tests+=(--ignore=tests/cuda_simulator/test_{jobs,life_cycle}.py); fi
+part simulator python "${pytest[@]}" "${simulator_tests[@]}"
 part np2 horarun -np 2 python "${pytest[@]}" tests/gpu
-if [ "${1:-}" = --no-repeats ]; then exit 0; fi
+if [ "${1:-}" = --ci ]; then exit 0; fi
 size_dependent=("${pytest[@]}" -m depends_on_size tests/gpu)
 HORA_NCCL_SINGLE_RANK=1 part np1 horarun -np 1 python "${size_dependent[@]}"
 part np4 horarun -np 4 python "${size_dependent[@]}"
