@@ -23,6 +23,10 @@ extern "C" {
 // Pushes the callee-saved registers, stores the stack pointer in `*from`, and pops those of `to`.
 [[gnu::visibility("hidden")]] void hora_switch_stack(void** from, void* to);
 // The outermost frame of a fiber. Calls the function in one of these registers with another one.
+//
+// Its unwind information points at the registers that Resume has pushed, so a backtrace continues
+// on the thread's stack. It is marked as a signal frame, because gdb otherwise stops if the
+// thread's stack has a lower address than the fiber's.
 [[gnu::visibility("hidden")]] void hora_enter_stack();
 }
 
@@ -37,7 +41,8 @@ constexpr std::size_t kFiberGuardBytes = 64u << 10;
 
 // What hora_switch_stack pops.
 struct SavedRegisters {
-  void* r15_to_r13[3];
+  void* r15_and_r14[2];
+  void** caller_stack;       // r13
   Fiber* argument;           // r12
   void (*function)(Fiber*);  // rbx
   void* frame_pointer;
@@ -73,7 +78,16 @@ hora_switch_stack:
   .type hora_enter_stack, @function
 hora_enter_stack:
   .cfi_startproc
-  .cfi_undefined rip
+  .cfi_signal_frame
+  /* DW_CFA_def_cfa_expression: *r13 + 56, the end of the caller's SavedRegisters */
+  .cfi_escape 0x0f, 5, 0x7d, 0, 0x06, 0x23, 56
+  .cfi_offset rip, -8
+  .cfi_offset rbp, -16
+  .cfi_offset rbx, -24
+  .cfi_offset r12, -32
+  .cfi_offset r13, -40
+  .cfi_offset r14, -48
+  .cfi_offset r15, -56
   movq %r12, %rdi
   callq *%rbx
   ud2
@@ -94,7 +108,8 @@ bool CanSwitchStacks() {
 struct SavedRegisters {
   void (*function)(Fiber*);  // x19
   Fiber* argument;           // x20
-  void* x21_to_x28[8];
+  void** caller_stack;       // x21
+  void* x22_to_x28[7];
   void* frame_pointer;
   void (*return_address)();
   double d8_to_d15[8];
@@ -140,7 +155,12 @@ hora_switch_stack:
   .type hora_enter_stack, %function
 hora_enter_stack:
   .cfi_startproc
-  .cfi_undefined x30
+  .cfi_signal_frame
+  /* DW_CFA_def_cfa_expression: *x21 + 160, the end of the caller's SavedRegisters */
+  .cfi_escape 0x0f, 6, 0x85, 0, 0x06, 0x23, 0xa0, 0x01
+  .irp number, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30
+  .cfi_offset x\number, 8 * (\number - 19) - 160
+  .endr
   mov x0, x20
   blr x19
   brk #0
@@ -156,6 +176,7 @@ bool CanSwitchStacks() { return true; }
 struct SavedRegisters {
   void (*function)(Fiber*);
   Fiber* argument;
+  void** caller_stack;
   void (*return_address)();
 };
 
@@ -189,6 +210,7 @@ Fiber::Fiber(std::byte* memory, Function function, void* argument)
   auto* const registers = new (bottom + kFiberStackBytes - sizeof(SavedRegisters)) SavedRegisters{};
   registers->function = &Enter;
   registers->argument = this;
+  registers->caller_stack = &caller_.stack_pointer;
   registers->return_address = &hora_enter_stack;
   own_ = {.stack_pointer = registers, .bottom = bottom, .bytes = kFiberStackBytes};
 #if defined(HORA_THREAD_SANITIZER)

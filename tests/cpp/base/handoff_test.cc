@@ -1,12 +1,16 @@
 #include "hora/base/handoff.h"
 
+#include <execinfo.h>
 #include <gtest/gtest.h>
 #include <pthread.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <csignal>
 #include <stdexcept>
+#include <thread>
+#include <vector>
 
 namespace hora {
 namespace {
@@ -88,6 +92,19 @@ TEST_F(HandoffTest, ExceptionOfATaskReachesTheCaller) {
   EXPECT_THROW(runner_.Run(this, Late(), Now(), task), std::runtime_error);
   EXPECT_EQ(runner_.Run(this, Late(), Now(), [] { return WakeReason::kWoken; }),
             WakeReason::kWoken);
+}
+
+TEST_F(HandoffTest, BacktraceOfATaskReachesItsPresentCaller) {
+  const auto check = [this] {
+    std::vector<void*> frames(128);
+    runner_.Run(this, Late(), Now(), [&frames] {
+      backtrace(frames.data(), static_cast<int>(frames.size()));
+      return WakeReason::kWoken;
+    });
+    EXPECT_NE(std::ranges::find(frames, __builtin_return_address(0)), frames.end());
+  };
+  check();
+  std::thread(check).join();  // reuses the fiber
 }
 
 TEST_F(HandoffTest, CallOnThreadStackLeavesTheFiber) {
