@@ -61,8 +61,9 @@ std::optional<Started> Start(py::handle name, py::handle input, py::handle outpu
   if (!operands) return std::nullopt;
 
   std::string_view auto_name_tag;
-  if (!name.is_none()) {
-    entry.request.name = TextOf(name.ptr(), kind);
+  // As in Horovod, an empty name is the same as None.
+  if (const std::string_view text = name.is_none() ? "" : TextOf(name.ptr(), kind); !text.empty()) {
+    entry.request.name = text;
   } else if (kind == OpKind::kJoin) {
     entry.request.name = kJoinName;
   } else {

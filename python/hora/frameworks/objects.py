@@ -93,7 +93,7 @@ def broadcast_bytes(
             payload = _FAILED + f"{type(error).__name__}: {error}".encode()
     options = _core.Options(_core.BROADCAST, root_rank=root_rank, process_set=process_set)
     length = numpy.array(len(payload), numpy.int64)
-    numpy_ops.run("broadcast", None if name is None else f"{name}.length", length, length, options)
+    numpy_ops.run("broadcast", f"{name}.length" if name else None, length, length, options)
     buffer = numpy.frombuffer(bytearray(payload or int(length)), numpy.uint8)
     numpy_ops.run("broadcast", name, buffer, buffer, options)
     if failure is not None:

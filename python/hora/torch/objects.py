@@ -118,7 +118,7 @@ def broadcast_plain(
     data, specs = decode(text)
     tensors = [dense(t).cpu() for t in sources] if is_root else [spec.allocate() for spec in specs]
     handles = [
-        broadcast_async_(tensor, root_rank, None if name is None else f"{name}.{i}", process_set)
+        broadcast_async_(tensor, root_rank, f"{name}.{i}" if name else None, process_set)
         for i, tensor in enumerate(tensors)
     ]
     wait_all(handles)

@@ -220,7 +220,7 @@ def _allreduce_slow_path(
     if is_sparse(tensor):
         return start_sparse(name, tensor, options, process_set).wait()
     if isinstance(compression, Codec):
-        options, compression = with_codec(options, compression, name), _no_compression
+        options, compression = with_codec(options, compression, name or None), _no_compression
     if compression is not _no_compression:
         payload, context = compression.compress(tensor)
         reduced = _allreduce_slow_path(payload, name, _no_compression, options, process_set)

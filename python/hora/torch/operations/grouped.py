@@ -77,7 +77,7 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
         priority=priority,
     )
     if isinstance(compression, Codec):
-        options, compression = with_codec(options, compression, name), Compression.none
+        options, compression = with_codec(options, compression, name or None), Compression.none
     group = as_group(tensors, "grouped_allreduce")
     return run_compressed(compression, group, partial(_allreduce_group, options, name))
 

@@ -25,5 +25,5 @@ def profiled(kind: str, name: str | None) -> AbstractContextManager[Any]:
     if not torch._C._autograd._profiler_enabled():
         return _NO_RANGE
     return torch.autograd.profiler.record_function(
-        f"hora::{kind}" if name is None else f"hora::{kind} {name}"
+        f"hora::{kind} {name}" if name else f"hora::{kind}"
     )

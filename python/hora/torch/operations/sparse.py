@@ -53,7 +53,7 @@ def start_sparse(
     name: str | None, tensor: torch.Tensor, options: Options, process_set: ProcessSet
 ) -> Handle:
     """Starts a sparse allreduce whose result is a new, coalesced tensor."""
-    label = "sparse allreduce" if name is None else f"sparse allreduce '{name}'"
+    label = f"sparse allreduce '{name}'" if name else "sparse allreduce"
     if options.reduce_op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
         op = ReduceOp(options.reduce_op).name.title()
         raise UsageError(f"{label}: op={op} needs a dense tensor; pass tensor.to_dense()")

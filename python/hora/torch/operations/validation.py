@@ -77,7 +77,7 @@ def op_label(kind: int, name: str | None, index: int | None = None) -> str:
     """Returns the label of an operation, or of tensor ``index`` of a group, for error messages."""
     group = "" if index is None else "grouped_"
     position = "" if index is None else f", tensor {index} of the group"
-    quoted_name = "" if name is None else f" '{name}'"
+    quoted_name = "" if name in (None, "") else f" '{name}'"
     return f"{group}{_OP_NAMES[kind]}{quoted_name}{position}"
 
 

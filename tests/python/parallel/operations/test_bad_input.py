@@ -244,9 +244,8 @@ def _(hvd):
 
 @case("B77 names of any length and content")
 def _(hvd):
-    for name in ("", "x" * 65536):
-        with pytest.raises(UsageError, match="name must have 1 to"):
-            hvd.allreduce(torch.ones(1), name=name)
+    with pytest.raises(UsageError, match="name must have 1 to"):
+        hvd.allreduce(torch.ones(1), name="x" * 65536)
     names = ["a\0b", "a\0c", "a", "é" * 100, "\n", "%s{}"]
     handles = [
         hvd.allreduce_async(torch.full((n + 1,), 1.0), name=name) for n, name in enumerate(names)

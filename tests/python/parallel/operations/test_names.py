@@ -105,3 +105,18 @@ def test_name_in_use_is_rejected_immediately(hvd):
         hvd.barrier()
         handle = hvd.allreduce_async(torch.ones(1), name="twice")
     assert handle.wait().item() == 1
+
+
+def test_empty_name_matches_no_name(hvd):
+    name = None if hvd.rank() else ""
+    handles = [hvd.allreduce_async(torch.tensor(k), op=hvd.Sum, name=name) for k in (1, 2)]
+    assert [handle.wait().item() for handle in handles] == [hvd.size(), 2 * hvd.size()]
+    rank = torch.tensor([hvd.rank()])
+    assert hvd.allgather(rank, name=name).tolist() == list(range(hvd.size()))
+    for allow_pickle in (True, False):
+        assert hvd.broadcast_object(rank, name=name, allow_pickle=allow_pickle).item() == 0
+    # Unnamed operations have no error feedback, and the ranks must agree on that.
+    options = {"name": name, "compression": hvd.Int4(inside_hosts=True, min_numel=1)}
+    ones = torch.ones(256)
+    torch.testing.assert_close(hvd.allreduce(ones, **options), ones, atol=0.01, rtol=0)
+    torch.testing.assert_close(hvd.grouped_allreduce([ones], **options), [ones], atol=0.01, rtol=0)
