@@ -86,6 +86,14 @@ NAMES = {
     # The backend of torch.compile.
     "compile": {
         "torch": "_TorchCompileInductorWrapper",
+        "torch._TorchCompileInductorWrapper()": "config",
+        "torch._dynamo.config": "cache_size_limit",
+        "torch._dynamo.exc": "RestartAnalysis TensorifyScalarRestartAnalysis",
+        "torch._functorch.config": "donated_buffer patch",
+        "torch._guards": "CompileContext.try_get TracingContext.try_get",
+        "torch._guards.CompileContext()": "compile_id",
+        "torch._guards.TracingContext()": "fakify_first_call fw_metadata",
+        "torch._inductor.config": "fx_graph_cache",
         "torch._dynamo.backends.distributed": "DDPOptimizer.compile_fn",
         "torch._dynamo.backends.distributed.DDPOptimizer()": """
             backend_compile_fn bucket_bytes_cap first_bucket_cap""",
@@ -113,8 +121,14 @@ NAMES = {
     },
     # The optimizer, modules and state of hora.torch. Only the tests check these.
     "training": {
-        "torch": "_disable_dynamo _foreach_copy_ _foreach_div_ _foreach_mul_ _foreach_zero_",
-        "torch._C": "_current_autograd_node _get_deterministic_algorithms _storage_Use_Count",
+        "torch": (
+            "_disable_dynamo _foreach_copy_ _foreach_div_ _foreach_mul_ _foreach_norm "
+            "_foreach_zero_"
+        ),
+        "torch._C": (
+            "_current_autograd_node _current_graph_task_id _get_deterministic_algorithms "
+            "_storage_Use_Count"
+        ),
         _DIST: "_pg_map",
         "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",

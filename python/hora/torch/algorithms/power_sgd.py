@@ -9,7 +9,7 @@ import torch
 
 from hora._internal.script_warnings import warn
 from hora.errors import UsageError
-from hora.torch.algorithms.tensor_values import is_finite, real_view
+from hora.torch.algorithms.tensor_values import are_finite, real_view
 from hora.torch.operations.allreduces import Average, Sum
 from hora.torch.operations.tensor_lists import multiply_all
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
@@ -98,7 +98,8 @@ class PowerSGD(Strategy):
             else:
                 sent[key] = name, parameter.grad
         self.reducer.combine(sent.values(), unit_weight)
-        self._not_finite = next((key for key in sent if not is_finite(sent[key][1])), "")
+        is_finite = dict(zip(sent, are_finite([each for _, each in sent.values()]), strict=True))
+        self._not_finite = next((key for key in sent if not is_finite[key]), "")
         if not self._not_finite:
             self._reconstruct(factored, unit_weight)
             return
@@ -168,7 +169,7 @@ class PowerSGD(Strategy):
         """Returns the previous right factor, with columns of magnitude about 1."""
         generator = torch.Generator().manual_seed(matrix.shape[1])  # the same on all ranks
         shape = matrix.shape[1], self.rank
-        random = torch.randn(shape, generator=generator, device="cpu").to(matrix)
+        random = torch.randn(shape, generator=generator, device="cpu").to(matrix, non_blocking=True)
         if key not in self._rights:
             return random
         right = self._rights[key].to(matrix)
@@ -192,8 +193,9 @@ class PowerSGD(Strategy):
         self.reducer.combine(zip(names, rights, strict=True), weight)
         if self.reducer.feedback.scaler is None:
             self._scale = None  # a GradScaler may still appear, after synchronize()
-        for each, left, right, residual in zip(factored, lefts, rights, residuals, strict=True):
-            if is_finite(right):  # a compressor can overflow
+        results = zip(factored, lefts, rights, residuals, are_finite(rights), strict=True)
+        for each, left, right, residual, is_finite in results:
+            if is_finite:  # a compressor can overflow
                 self._residuals[each.key] = residual
                 self._rights[each.key] = right
             each.gradient.copy_((left @ right.T).view_as(each.gradient))

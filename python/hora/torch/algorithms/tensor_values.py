@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
+
+from hora.torch.operations.tensor_lists import read_all
 
 
 def real_view(tensor: torch.Tensor) -> torch.Tensor:
@@ -15,3 +19,9 @@ def is_finite(tensor: torch.Tensor) -> bool:
     values = tensor._values() if tensor.is_sparse else tensor
     # The sum is much faster than the exact test, but it can overflow.
     return bool(values.sum().isfinite() or values.isfinite().all())
+
+
+def are_finite(tensors: Sequence[torch.Tensor]) -> list[bool]:
+    """Returns ``is_finite`` of each dense tensor. Waits for a GPU once."""
+    on_gpu = iter(read_all([each.isfinite().all() for each in tensors if each.is_cuda]))
+    return [next(on_gpu) if each.is_cuda else is_finite(each) for each in tensors]

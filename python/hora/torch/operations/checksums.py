@@ -8,6 +8,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from hora import _core
+from hora.torch.operations.tensor_lists import read_all
 
 _WORDS = {1: torch.uint8, 2: torch.int16}  # by element size; larger elements are split into int32
 _CHUNK_WORDS = 1 << 22  # limits the temporary memory to 64 MiB
@@ -49,8 +50,9 @@ class Checksums:
         return total + int(self._gpu_total) if is_copied else None
 
     def tolist(self) -> list[int]:
-        """Returns each tensor's checksum. Waits for the GPU."""
-        return [_finish_checksum(each) for each in self._sums]
+        """Returns each tensor's checksum. Waits for the GPU once."""
+        on_gpu = iter(read_all([each for each in self._sums if isinstance(each, torch.Tensor)]))
+        return [each if isinstance(each, int) else next(on_gpu) % _MODULUS for each in self._sums]
 
 
 def _start_checksum(tensor: torch.Tensor) -> int | torch.Tensor:

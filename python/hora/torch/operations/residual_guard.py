@@ -16,6 +16,7 @@ from torch.utils.hooks import unserializable_hook
 
 from hora.codecs import Codec
 from hora.torch.operations.default_codec import default_codec
+from hora.torch.operations.tensor_lists import read_all
 from hora.torch_patches.dynamo import never_compile
 
 _OUTLIER_FACTOR = 4.0
@@ -73,7 +74,7 @@ class ResidualGuard:
     def _check_norm(self) -> None:
         if not self._parts:
             return
-        norm, self._parts = math.hypot(*sorted(map(float, self._parts))), []
+        norm, self._parts = math.hypot(*sorted(read_all(self._parts))), []
         usual = statistics.median(self._norms or [0.0])
         self._is_stale |= not norm <= _OUTLIER_FACTOR * usual
         if math.isfinite(norm):
@@ -87,7 +88,7 @@ class ResidualGuard:
         if self._sums and gradient is not None and (gradient.is_sparse or gradient.any()):
             return  # the program accumulates several passes
         sums = [each.detach().sum(dtype=torch.float32) for each in self._parameters]
-        previous, self._sums = self._sums, list(map(float, sums))
+        previous, self._sums = self._sums, read_all(sums)
         self._is_stale |= previous == self._sums
 
     def _record_accumulation(self, parameter: torch.Tensor) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 
@@ -54,6 +55,31 @@ def divide_all(tensors: Sequence[torch.Tensor], divisor: float) -> None:
     with torch.no_grad():
         for positions in _positions_by_type(tensors):
             torch._foreach_div_([tensors[i] for i in positions], divisor)
+
+
+def read_all(tensors: Sequence[torch.Tensor]) -> list[Any]:
+    """Returns the values of small tensors of one shape. Waits for a GPU once."""
+    groups = _positions_by_type(tensors)
+    stacks = [torch.stack([tensors[i] for i in positions]) for positions in groups]
+    copies = [stack.to("cpu", non_blocking=stack.is_cuda) for stack in stacks]
+    for device in {stack.device for stack in stacks if stack.is_cuda}:
+        torch.cuda.current_stream(device).synchronize()
+    values: dict[int, Any] = {}
+    for positions, copy in zip(groups, copies, strict=True):
+        values.update(zip(positions, copy.tolist(), strict=True))
+    return [values[position] for position in range(len(tensors))]
+
+
+def are_zero(tensors: Sequence[torch.Tensor]) -> list[bool]:
+    """Returns whether each dense tensor has only zeros. Waits for a GPU once."""
+    norms = list(tensors)
+    with torch.no_grad():
+        for positions in _positions_by_type(tensors):
+            # Unlike a sum of squares, the 1-norm cannot underflow.
+            results = torch._foreach_norm([tensors[i] for i in positions], 1)
+            for position, norm in zip(positions, results, strict=True):
+                norms[position] = norm
+    return [norm == 0 for norm in read_all(norms)]
 
 
 def _positions_by_type(*lists: Sequence[torch.Tensor]) -> list[list[int]]:

@@ -18,8 +18,9 @@ from hora.errors import DivergenceWarning, MismatchError
 from hora.frameworks.replica_check import describe_difference, describe_hyperparameters
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
-from hora.torch.operations.checksums import Checksums, checksum
+from hora.torch.operations.checksums import Checksums
 from hora.torch.operations.gather_scatter import allgather
+from hora.torch.operations.tensor_lists import read_all
 
 NamedTensors = Sequence[tuple[str, torch.Tensor]]
 _UNKNOWN = 1 << 62  # exceeds every sum of checksums
@@ -165,28 +166,38 @@ def _fingerprints(parameters: Sequence[torch.Tensor]) -> dict[int, str]:
 
     If several parameters start with the same values, a checksum of all values is appended.
     """
-    fingerprints = {id(parameter): _first_values(parameter) for parameter in parameters}
+    firsts = {id(p): values for p in parameters if (values := _first_values(p)) is not None}
+    fingerprints = dict.fromkeys(map(id, parameters), "")
+    fingerprints.update(zip(firsts, map(str, read_all(list(firsts.values()))), strict=True))
     kinds = {p: (fingerprints[id(p)], p.dtype, p.shape) for p in parameters if fingerprints[id(p)]}
     count = Counter(kinds.values())
-    for parameter, kind in kinds.items():
-        if count[kind] > 1:
-            fingerprints[id(parameter)] += f" {checksum(parameter)}"
+    ambiguous = [parameter for parameter, kind in kinds.items() if count[kind] > 1]
+    for parameter, checksum in zip(ambiguous, Checksums(ambiguous).tolist(), strict=True):
+        fingerprints[id(parameter)] += f" {checksum}"
     return fingerprints
 
 
-def _first_values(parameter: torch.Tensor) -> str:
+def _first_values(parameter: torch.Tensor) -> torch.Tensor | None:
+    """Returns four values of the first row, which is repeated if it is shorter."""
     values = parameter.detach()
     if type(values) is not torch.Tensor or is_lazy(parameter) or values.numel() == 0:
-        return ""
+        return None
+    if not values.is_floating_point():
+        return None
     while values.dim() > 1:
         values = values[0]
-    return str(values.reshape(-1)[:4].double().tolist()) if values.is_floating_point() else ""
+    values = values.reshape(-1)[:4].double()
+    return values if len(values) == 4 else values.repeat(4)[:4]
+
+
+def digest_of(texts: Iterable[str]) -> int:
+    """Returns a hash of 56 bits, which is the same in all processes."""
+    return int.from_bytes(blake2b("\n".join(texts).encode(), digest_size=7).digest(), "big")
 
 
 def _are_same(op_name: str, lists: Iterable[list[str]], process_set: ProcessSet) -> list[bool]:
     """Returns whether each list is the same on all ranks, ignoring ranks that called ``join()``."""
-    digests = (blake2b("\n".join(texts).encode(), digest_size=7).digest() for texts in lists)
-    numbers = [sign * int.from_bytes(digest, "big") for digest in digests for sign in (1, -1)]
+    numbers = [sign * digest for digest in map(digest_of, lists) for sign in (1, -1)]
     bounds = allreduce_max(numbers, process_set, op_name)
     return [high == -low for high, low in zip(bounds[::2], bounds[1::2], strict=True)]
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from zlib import crc32
 
 import torch
 
 from hora import _core
 from hora.torch.operations.checksums import checksum
-from hora.torch.operations.tensor_lists import clone_all, copy_all
+from hora.torch.operations.tensor_lists import are_zero, clone_all, copy_all
 from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 
@@ -36,11 +37,34 @@ def is_cleared(gradient: torch.Tensor | None) -> bool:
     return not (gradient.coalesce().values() if gradient.is_sparse else gradient).any()
 
 
+def find_cleared(gradients: Mapping[int, torch.Tensor]) -> set[int]:
+    """Returns the keys of the gradients that are zero. Reads those of a GPU together."""
+    on_gpu = {key: each for key, each in gradients.items() if _is_dense_on_gpu(each)}
+    is_zero = dict(zip(on_gpu, are_zero(list(on_gpu.values())), strict=True))
+    is_zero |= {key: is_cleared(each) for key, each in gradients.items() if key not in on_gpu}
+    return {key for key in gradients if is_zero[key]}
+
+
+def are_all_cleared(gradients: Iterable[torch.Tensor | None]) -> bool:
+    """Returns whether all gradients are missing or zero. Reads those of a GPU last and together."""
+    on_gpu = []
+    for gradient in gradients:
+        if gradient is not None and _is_dense_on_gpu(gradient):
+            on_gpu.append(gradient)
+        elif not is_cleared(gradient):
+            return False
+    return all(are_zero(on_gpu))
+
+
 def can_copy(gradient: torch.Tensor | None) -> bool:
     """Returns whether a hook may send a copy of the gradient. The reduction handles the others."""
     if type(gradient) is not torch.Tensor or gradient.requires_grad:
         return False
     return gradient.is_cpu and gradient.layout in (torch.strided, torch.sparse_coo)
+
+
+def _is_dense_on_gpu(gradient: torch.Tensor) -> bool:
+    return gradient.is_cuda and type(gradient) is torch.Tensor and gradient.layout is torch.strided
 
 
 def _memory_checksum(gradient: torch.Tensor) -> int:

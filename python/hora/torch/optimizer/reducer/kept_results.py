@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import torch
 
-from hora.torch.optimizer.reducer.gradient_memory import is_cleared
+from hora.torch.optimizer.reducer.gradient_memory import are_all_cleared, find_cleared
 from hora.torch.optimizer.reducer.phase import REDUCED_PHASES, StepPhase
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters, weak_callback
 
@@ -35,6 +35,7 @@ class KeptResults:
         self._recorded: Results | None = None  # set once the gradients hold something else
         self._tensors: dict[int, weakref.ref[torch.Tensor]] = {}  # of the recorded, kept results
         self._nonzero: frozenset[int] = frozenset()  # some results that are not all zeros
+        self._inspected_pass: int | None = None  # autograd's ID of a backward pass
 
     @property
     def are_discarded(self) -> bool:
@@ -89,7 +90,7 @@ class KeptResults:
             return Results(self._recorded.kept - freed, self._recorded.discarded | freed)
         kept, discarded = self._inspect(None)
         # It makes no difference whether a rank keeps zeros.
-        return Results(frozenset(i for i in kept if not is_cleared(self._gradient(i))), discarded)
+        return Results(kept - find_cleared({i: self._gradient(i) for i in kept}), discarded)
 
     def _watch_passes(self, is_enabled: bool) -> None:
         settings = self._parameters.settings
@@ -99,6 +100,10 @@ class KeptResults:
 
     def _on_pass(self, index: int) -> None:
         """Detects that the script has zeroed the gradients since an earlier pass."""
+        current_pass = torch._C._current_graph_task_id()
+        if current_pass == self._inspected_pass:  # each inspection may wait for a GPU
+            return
+        self._inspected_pass = current_pass
         if self.are_accumulated and (cleared := self._find_cleared(index)):
             self._recorded = Results(discarded=cleared)
             self._tensors = {}
@@ -110,7 +115,7 @@ class KeptResults:
         """
         sampled = self._nonzero - {accumulated}
         others = [state for state in self._parameters.states if state.index != accumulated]
-        if sampled and all(is_cleared(state.parameter.grad) for state in reversed(others)):
+        if sampled and are_all_cleared(state.parameter.grad for state in reversed(others)):
             return sampled
         return frozenset()
 
@@ -118,16 +123,20 @@ class KeptResults:
         """Compares the gradients with the results. A pass has added to ``accumulated``."""
         changes = dict(self._parameters.records.changes(accumulated))
         kept: set[int] = set()
+        modified: dict[int, torch.Tensor] = {}
         discarded = {index for index, is_replaced in changes.items() if is_replaced}
         present = [s.index for s in self._parameters.states if s.parameter.grad is not None]
         for index in set(present) - discarded:
             if index not in changes:
                 kept.add(index)
             elif index != accumulated:
-                (discarded if is_cleared(self._gradient(index)) else kept).add(index)
+                modified[index] = self._gradient(index)
             elif len(present) == 1:  # no other gradient shows whether it was zeroed or clipped
                 discarded.add(index)
-        return Results(frozenset(kept), frozenset(discarded))
+        cleared = find_cleared(modified)
+        return Results(
+            frozenset(kept | (modified.keys() - cleared)), frozenset(discarded | cleared)
+        )
 
     def _gradient(self, index: int) -> torch.Tensor:
         gradient = self._parameters.states[index].parameter.grad

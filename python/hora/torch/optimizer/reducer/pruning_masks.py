@@ -16,10 +16,16 @@ class UnprunedIndices(NamedTuple):
     # An empty tensor whose shape is a hash of the mask. It is sent before the values, so that the
     # engine's shape check detects ranks with different masks.
     fingerprint: torch.Tensor
+    numel: int  # the number of unpruned elements
 
     def select(self, gradient: torch.Tensor) -> torch.Tensor:
         """Returns the unpruned values. Keeps the dimension count, because codecs skip vectors."""
-        return gradient[self.mask].view([1] * (gradient.dim() - 1) + [-1])
+        if gradient.is_cuda:  # indexing with a mask would wait for the size of the result
+            counts = torch.arange(1, self.numel + 1, device=gradient.device)
+            values = gradient.take(torch.searchsorted(self.mask.flatten().cumsum(0), counts))
+        else:
+            values = gradient[self.mask]
+        return values.view([1] * (gradient.dim() - 1) + [-1])
 
     def scatter(self, values: torch.Tensor) -> torch.Tensor:
         """Returns a tensor with ``values`` at the unpruned elements and zeros elsewhere."""
@@ -63,6 +69,7 @@ class PruningMasks:
 
 def _unpruned_indices(mask: torch.Tensor, parameter: torch.Tensor) -> UnprunedIndices:
     mask = mask.detach() != 0
-    digest = blake2b(mask.cpu().contiguous().numpy().data, digest_size=7).digest()
+    on_host = mask.cpu().contiguous()
+    digest = blake2b(on_host.numpy().data, digest_size=7).digest()
     shape = 0, int.from_bytes(digest, "big")
-    return UnprunedIndices(mask, parameter.detach().new_empty(shape))
+    return UnprunedIndices(mask, parameter.detach().new_empty(shape), int(on_host.count_nonzero()))

@@ -7,7 +7,7 @@ import weakref
 import torch
 
 from hora._internal.script_warnings import warn
-from hora.torch.optimizer.reducer.gradient_memory import is_cleared
+from hora.torch.optimizer.reducer.gradient_memory import are_all_cleared
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE, is_in_ddp
 
@@ -38,7 +38,7 @@ class UsageWarnings:
         states = self._parameters.states
         modified = None if self._has_reported_change else self._parameters.records.find_modified()
         # A script that clears all gradients has discarded its pass, and has not clipped them.
-        if modified is not None and not all(is_cleared(s.parameter.grad) for s in states):
+        if modified is not None and not are_all_cleared(s.parameter.grad for s in states):
             self._has_reported_change = True
             is_ddp = is_in_ddp(states[modified].parameter)
             self._messages.append(f"{_CHANGED}: {DDP_CAUSE}" if is_ddp else _CLIPPED)
