@@ -1,5 +1,8 @@
 #include "hora/collectives/nccl/nccl_handle.h"
 
+#include <pthread.h>
+
+#include <cstddef>
 #include <system_error>
 #include <utility>
 
@@ -11,10 +14,25 @@ namespace hora {
 namespace {
 
 constexpr Duration kIdlePollInterval = std::chrono::milliseconds(100);
+constexpr std::size_t kNcclStackBytes = std::size_t{8} << 20;
+
+// Creating a communicator can overflow the 2 MiB that glibc gives a thread under
+// `ulimit -s unlimited`. NCCL raises the default in the same way, but too late for its caller.
+void RaiseDefaultStackSize() {
+  pthread_attr_t attributes;
+  if (pthread_getattr_default_np(&attributes) != 0) return;
+  std::size_t bytes = 0;
+  pthread_attr_getstacksize(&attributes, &bytes);
+  if (bytes < kNcclStackBytes && pthread_attr_setstacksize(&attributes, kNcclStackBytes) == 0) {
+    pthread_setattr_default_np(&attributes);
+  }
+  pthread_attr_destroy(&attributes);
+}
 
 }  // namespace
 
 Status NcclHandle::Start(std::function<void()> poll) {
+  RaiseDefaultStackSize();
   const MutexLock poll_lock(poll_mutex_);
   poll_ = std::move(poll);
   const MutexLock lock(mutex_);
