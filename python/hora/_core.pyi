@@ -866,7 +866,6 @@ class GradientSender:
         """Submits the plain gradients. Returns False if the caller must submit others."""
     def set_buckets(self, buckets: Sequence[tuple[str, Sequence[int]]]) -> None:
         """Replaces the buckets: the name of each one's operation, and its gradients."""
-    def has_partly_sent_bucket(self) -> bool: ...
     def take(self, indices: Sequence[int], overlap: Overlap) -> list[Any]:
         """Marks gradients as sent by the caller, and returns the tensors to reduce in place."""
     def flush(self) -> None: ...  # skips the batching delay
@@ -906,5 +905,6 @@ class GradientCollector:
     def set_view(self, index: int, view: Any) -> None: ...  # stores its gradients in ``view``
     def hook(self, index: int) -> Callable[[Any], None]:
         """Returns the hook for ``register_post_accumulate_grad_hook``."""
+    def ready_order(self) -> list[int]: ...  # the ready gradients, the earliest first
     def passes_left(self, index: int) -> int: ...
     def reset(self) -> None: ...  # also resets the records and the sender

@@ -56,7 +56,6 @@ void BindSender(py::module_& module) {
       .def(py::init(make), py::arg("records"), py::arg("options"), py::arg("checksum"),
            py::arg("has_aliases"), py::arg("clone_all"), py::arg("copy_all"), py::arg("defer_copy"))
       .def("set_buckets", &GradientSender::SetBuckets)
-      .def("has_partly_sent_bucket", &GradientSender::HasPartlySentBucket)
       .def("set_route", &GradientSender::SetRoute)
       .def("send_remaining", &GradientSender::SendRemaining)
       .def("take", &GradientSender::Take)
@@ -98,6 +97,7 @@ void BindCollector(py::module_& module) {
       .def("set_view", &GradientCollector::SetView)
       .def("hook", &MakeHook)
       .def("passes_left", &GradientCollector::PassesLeft)
+      .def("ready_order", &GradientCollector::ready_order)
       .def("reset", &GradientCollector::Reset);
 }
 

@@ -54,18 +54,20 @@ void GradientCollector::OnGradient(std::size_t index) {
     return;
   }
   records_->RecordReady(index, std::move(gradient), is_in_view);
-  if (++ready_ == 1) callbacks_.on_first_ready();
+  ready_order_.push_back(index);
+  if (ready_order_.size() == 1) callbacks_.on_first_ready();
   if (sender_->overlap(index) == Overlap::kNone) return;
   const SpeculativeScope speculation(sender_->overlap(index) == Overlap::kCopy);
   if (!sender_->SendFromHook(index)) callbacks_.on_ready(index);
   // The backward pass is probably over once it has produced as many gradients as the previous one.
   // A wrong guess only splits a batch.
-  if (ready_ == last_ready_) sender_->Flush();
+  if (ready_order_.size() == last_ready_) sender_->Flush();
 }
 
 void GradientCollector::Reset() {
   for (Slot& slot : slots_) slot.passes = 0;
-  if (ready_ != 0) last_ready_ = std::exchange(ready_, 0);
+  if (!ready_order_.empty()) last_ready_ = ready_order_.size();
+  ready_order_.clear();
   has_pass_ = false;
   sender_->Reset();
   records_->Reset();

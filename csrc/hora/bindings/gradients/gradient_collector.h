@@ -7,6 +7,7 @@
 #include <deque>
 #include <memory>
 #include <utility>
+#include <vector>
 
 #include "hora/bindings/gradients/gradient_records.h"
 #include "hora/bindings/gradients/gradient_sender.h"
@@ -47,6 +48,8 @@ class GradientCollector {
 
   void OnGradient(std::size_t index);  // called after autograd accumulates the gradient
   int PassesLeft(std::size_t index) const { return settings_.passes - slots_.at(index).passes; }
+  // The gradients that have become ready since Reset, the earliest first.
+  const std::vector<std::size_t>& ready_order() const { return ready_order_; }
   void Reset();  // forgets all backward passes, and resets the records and the sender
 
  private:
@@ -65,8 +68,8 @@ class GradientCollector {
   std::deque<Slot> slots_;        // a callback may append while a method holds a reference
   std::size_t viewed_bytes_ = 0;  // total size of all views
   bool has_pass_ = false;
-  std::size_t ready_ = 0;       // the number of ready gradients
-  std::size_t last_ready_ = 0;  // the same in the last step that had any
+  std::vector<std::size_t> ready_order_;
+  std::size_t last_ready_ = 0;  // the number of ready gradients in the last step that had any
 };
 
 }  // namespace hora::bindings

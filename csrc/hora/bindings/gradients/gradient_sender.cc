@@ -76,7 +76,9 @@ bool GradientSender::SendFromHook(std::size_t index) {
   if (!slot.bucket) return has_set && Submit(slot.key, {&index, 1}, slot.overlap);
   Bucket& bucket = buckets_[*slot.bucket];
   if (!IsComplete(bucket)) return true;
-  return has_set && slot.overlap == Overlap::kInPlace && SubmitBucket(bucket);
+  if (!has_set || slot.overlap != Overlap::kInPlace) return false;
+  JoinHookStreams(slot.overlap);
+  return Submit(bucket.key, bucket.members, slot.overlap);
 }
 
 bool GradientSender::SendRemaining() {
@@ -91,7 +93,7 @@ bool GradientSender::SendRemaining() {
 }
 
 py::list GradientSender::Take(const Indices& indices, Overlap overlap) {
-  if (overlap == Overlap::kInPlace) JoinHookStreams();
+  if (overlap != Overlap::kCopy) JoinHookStreams(overlap);
   std::vector<Flight> flights = Prepare(indices, overlap);
   py::list operands;
   for (std::size_t i = 0; i < indices.size(); ++i) {
@@ -130,17 +132,6 @@ void GradientSender::Separate(const std::vector<std::shared_ptr<GradientRecords>
       last = user;
     }
   }
-}
-
-bool GradientSender::HasPartlySentBucket() const {
-  const auto is_sent = [this](std::size_t index) { return IsSent(index); };
-  const auto is_missing = [this](std::size_t index) {
-    return !IsSent(index) && RequiresGrad(records_->parameter(index));
-  };
-  return std::ranges::any_of(buckets_, [&](const Bucket& bucket) {
-    return std::ranges::any_of(bucket.members, is_sent) &&
-           std::ranges::any_of(bucket.members, is_missing);
-  });
 }
 
 GradientSender::Indices GradientSender::Copies() const {
@@ -235,24 +226,12 @@ bool GradientSender::FindSet() {
 
 bool GradientSender::IsComplete(Bucket& bucket) const {
   for (; bucket.ready < bucket.members.size(); ++bucket.ready) {
-    const std::size_t index = bucket.members[bucket.ready];
-    if (!slots_[index].has_hook_run && RequiresGrad(records_->parameter(index))) return false;
+    if (!slots_[bucket.members[bucket.ready]].has_hook_run) return false;
   }
   return true;
 }
 
-bool GradientSender::SubmitBucket(const Bucket& bucket) {
-  Indices trainable;
-  for (const std::size_t index : bucket.members) {
-    if (IsSent(index)) return false;
-    if (RequiresGrad(records_->parameter(index))) trainable.push_back(index);
-  }
-  if (trainable.empty()) return false;
-  JoinHookStreams();
-  return Submit(bucket.key, trainable, Overlap::kInPlace);
-}
-
-// Submits one gradient, or the members of one bucket.
+// Submits one CPU gradient, or the members of one bucket.
 bool GradientSender::Submit(const std::string& key, std::span<const std::size_t> indices,
                             Overlap overlap) {
   const bool is_bucket = slots_.at(indices.front()).bucket.has_value();
@@ -261,9 +240,8 @@ bool GradientSender::Submit(const std::string& key, std::span<const std::size_t>
     if (!slots_[index].is_direct || IsSent(index)) return false;
     std::optional<TensorView> memory = PlainMemory(GradientOf(records_->parameter(index)));
     if (!memory) return false;
-    // The script may have moved the parameter to or from a GPU since SetRoute.
-    const bool is_cpu = memory->device.type == DeviceType::kCpu;
-    if (is_cpu ? is_bucket : overlap == Overlap::kCopy) return false;
+    // The ranks may not have agreed on buckets since the parameter moved to or from a GPU.
+    if ((memory->device.type == DeviceType::kCpu) == is_bucket) return false;
     memories.push_back(std::move(*memory));
   }
   std::vector<Flight> flights = Prepare(indices, overlap);
@@ -329,8 +307,11 @@ std::vector<GradientSender::Flight> GradientSender::Prepare(std::span<const std:
   return flights;
 }
 
-void GradientSender::JoinHookStreams() {
-  if (hook_streams_.has_several() && FindSet()) {
+void GradientSender::JoinHookStreams(Overlap overlap) {
+  // Only in a hook is the current stream known to be one of the recorded streams.
+  const bool may_differ =
+      overlap == Overlap::kNone ? !hook_streams_.empty() : hook_streams_.has_several();
+  if (may_differ && FindSet()) {
     hook_streams_.Join(EngineOf(options_.process_set)->device());
   }
 }

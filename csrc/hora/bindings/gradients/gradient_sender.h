@@ -48,14 +48,14 @@ class GradientSender {
   void SetRoute(std::size_t index, std::string key, bool is_direct, Overlap overlap);
   Overlap overlap(std::size_t index) const { return slots_.at(index).overlap; }
   // Replaces the buckets, each of which is one operation: its name, and its GPU gradients in order.
-  // No gradient of a bucket may be in flight.
+  // This class submits a GPU gradient only together with all other members of its bucket.
   void SetBuckets(std::vector<std::pair<std::string, Indices>> buckets);
 
-  // Submits a gradient from its hook, or the bucket whose last trainable member it is. Returns
+  // Submits a gradient from its hook, or the bucket whose last member it is. Returns
   // false if the caller must handle that gradient or bucket.
   bool SendFromHook(std::size_t index);
-  // Submits the remaining gradients of trainable parameters, in place, except for buckets. The next
-  // waiting thread does the work. Returns false if the caller must handle some of them.
+  // Submits the remaining CPU gradients of trainable parameters, in place. The next waiting
+  // thread does the work. Returns false if the caller must handle some of them.
   bool SendRemaining();
   // Marks gradients as sent by the caller, and returns the tensors to reduce in place.
   pybind11::list Take(const Indices& indices, Overlap overlap);
@@ -65,9 +65,8 @@ class GradientSender {
   void Separate(const std::vector<std::shared_ptr<GradientRecords>>& others);
 
   bool IsSent(std::size_t index) const { return slots_.at(index).state != State::kUnsent; }
-  bool HasPartlySentBucket() const;  // ignores frozen members
-  Indices Copies() const;            // the gradients whose copies are in flight
-  Indices LostCopies() const;        // those of them whose process set has ended
+  Indices Copies() const;      // the gradients whose copies are in flight
+  Indices LostCopies() const;  // those of them whose process set has ended
   // Returns the gradients in flight that were sent in this way, and have changed since.
   Indices Changed(Overlap overlap);
 
@@ -109,15 +108,14 @@ class GradientSender {
   struct Bucket {
     std::string key;
     Indices members;
-    std::size_t ready = 0;  // the members before this position are ready or frozen
+    std::size_t ready = 0;  // the members before this position are ready
   };
 
   bool FindSet();
   bool IsComplete(Bucket& bucket) const;
-  bool SubmitBucket(const Bucket& bucket);
   bool Submit(const std::string& key, std::span<const std::size_t> indices, Overlap overlap);
   std::vector<Flight> Prepare(std::span<const std::size_t> indices, Overlap overlap);
-  void JoinHookStreams();
+  void JoinHookStreams(Overlap overlap);
   static void Wait(Slot& slot, DeviceEvent& followed);
   static void EndFlight(Slot& slot, State state);
 

@@ -20,6 +20,7 @@ class HookStreams {
   // Makes the current stream wait for the other recorded streams. Ignores errors, which the
   // submission that follows reports.
   void Join(DeviceContext& device) const;
+  bool empty() const { return streams_.empty(); }
   bool has_several() const { return streams_.size() > 1; }
   void Clear() { streams_.clear(); }
 

@@ -1,5 +1,6 @@
 #include "hora/engine/lanes/executor.h"
 
+#include <algorithm>
 #include <functional>
 #include <numeric>
 #include <utility>
@@ -189,8 +190,13 @@ Status Executor::RunFused(const Batch& batch) {
                       .divisor = DivisorOf(first),
                       .fused = batch.members.size() > 1};
   if (!is_absent) call.residuals = ResidualsOf(batch);
-  const bool is_packed =
-      call.fused && batch.params.kind == OpKind::kAllreduce && IsOnDevice(batch.params);
+  const bool is_gpu_allreduce = batch.params.kind == OpKind::kAllreduce && IsOnDevice(batch.params);
+  if (is_gpu_allreduce) {
+    // A tensor that is grouped only with empty ones, as a weighted gradient is, needs no packing.
+    const auto has_data = [](const MemberBuffers& each) { return each.input.nbytes() != 0; };
+    call.fused = std::ranges::count_if(buffers_, has_data) > 1;
+  }
+  const bool is_packed = call.fused && is_gpu_allreduce;
   if (is_packed || batch.params.is_adasum() || batch.params.compression.is_on()) {
     for (const MemberBuffers& each : buffers_) call.tensor_bytes.push_back(each.input.nbytes());
   }

@@ -148,7 +148,8 @@ class DistributedOptimizer(WrappedOptimizer):
             ``step_in_backward`` split only the unmodified steps of verified ``torch.optim``
             classes, and run any other step on all parameters. Must be equal on all ranks.
         bucket_cap_mb: A bucket of CUDA gradients closes once it has this many MiB. Each bucket is
-            one NCCL call. Must be equal on all ranks.
+            one NCCL call, and a gradient of this size is a bucket of its own. If the ranks pass
+            different values, the largest applies.
 
     Raises:
         UsageError: An argument is invalid, or the options cannot be combined.

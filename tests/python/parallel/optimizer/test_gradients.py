@@ -282,6 +282,11 @@ def model():
     return small_model()
 
 
+def gradient_count(call):
+    """Ignores the empty tensor that identifies the members of an incomplete group."""
+    return sum(tensor.numel() > 0 for tensor in tensors_of(call))
+
+
 def tensors_of(call):
     return call.input if isinstance(call.input, list) else [call.input]
 
@@ -372,6 +377,21 @@ def test_group_starts_when_its_last_gradient_is_ready(engine, hvd, model):
     optimizer.step()
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.cpu_only("GPUs repeat a mismatched group by parameter, which ends in a stall error")
+@pytest.mark.parametrize("overlap", [False, True])
+def test_group_with_different_frozen_members_is_rejected(hvd, overlap):
+    parameters = nn.ParameterList(torch.ones(2) for _ in range(2))
+    inner = torch.optim.SGD(parameters, lr=1.0)
+    optimizer = hvd.DistributedOptimizer(inner, groups=1, overlap=overlap)
+    optimizer.step()
+    parameters[hvd.rank() % 2].requires_grad_(False)
+    optimizer.zero_grad()
+    sum(parameters).sum().backward()
+    with pytest.raises(MismatchError, match="frozen different members of this group"):
+        optimizer.step()
+
+
 def test_group_handles_missing_frozen_and_unfrozen_parameters(engine, hvd, model):
     extra = torch.nn.Parameter(torch.ones(2))
     frozen = torch.nn.Parameter(torch.ones(2), requires_grad=False)
@@ -382,7 +402,7 @@ def test_group_handles_missing_frozen_and_unfrozen_parameters(engine, hvd, model
     small_loss(model).backward()
     assert engine.calls == []  # the gradient of extra may still arrive
     optimizer.step()
-    assert [len(tensors_of(call)) for call in engine.calls] == [5]
+    assert [gradient_count(call) for call in engine.calls] == [5]
     assert torch.equal(extra.grad, torch.zeros(2))
     assert frozen.grad is None
 
@@ -390,7 +410,7 @@ def test_group_handles_missing_frozen_and_unfrozen_parameters(engine, hvd, model
     optimizer.zero_grad()
     engine.calls.clear()
     (small_loss(model) + extra.sum() + frozen.sum()).backward()
-    assert [len(tensors_of(call)) for call in engine.calls] == [6]
+    assert [gradient_count(call) for call in engine.calls] == [6]
     optimizer.step()
 
     frozen.requires_grad_(False)
@@ -399,7 +419,7 @@ def test_group_handles_missing_frozen_and_unfrozen_parameters(engine, hvd, model
     engine.calls.clear()
     small_loss(model).backward()
     optimizer.step()
-    assert [len(tensors_of(call)) for call in engine.calls] == [4]
+    assert [gradient_count(call) for call in engine.calls] == [4]
 
 
 def test_groups_survive_a_copy(engine, hvd, model):
@@ -488,7 +508,7 @@ def test_sparse_gradient_is_reduced_outside_its_group(engine, hvd):
     (table(torch.tensor([1])) * scale + bias).sum().backward()
     optimizer.step()
     # The two dense gradients, and the table's indices, values and shape.
-    assert sorted(len(tensors_of(call)) for call in engine.calls) == [2, 3]
+    assert sorted(gradient_count(call) for call in engine.calls) == [2, 3]
     assert table.weight.grad.is_sparse
 
 

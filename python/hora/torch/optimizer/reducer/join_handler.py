@@ -10,8 +10,8 @@ from typing import ClassVar
 from hora import _core
 from hora.errors import HoraError
 from hora.torch.operations.barriers import after_join_hooks, before_join_hooks
+from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.reductions import Reductions
-from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.voter import Voter
 
 
@@ -21,10 +21,10 @@ class JoinHandler:
     _instances: ClassVar[weakref.WeakSet[JoinHandler]] = weakref.WeakSet()
 
     def __init__(
-        self, process_set: int, parameters: TrackedParameters, voter: Voter, reductions: Reductions
+        self, process_set: int, buckets: BucketAgreement, voter: Voter, reductions: Reductions
     ) -> None:
         self._process_set = process_set
-        self._parameters = parameters
+        self._buckets = buckets
         self._voter = voter
         self._reductions = reductions
         self._votes: list[_core.Vote] = []
@@ -44,7 +44,7 @@ class JoinHandler:
                 with suppress(HoraError):  # without overlap, there would be no such error
                     handler._votes.pop().wait()
             handler._reductions.discard_copies()
-            handler._parameters.update_buckets()  # this rank may have missed the step that did so
+            handler._buckets.after_join()
 
     @classmethod
     def _of(cls, process_set: int) -> Iterator[JoinHandler]:

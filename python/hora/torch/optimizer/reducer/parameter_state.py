@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -24,7 +24,7 @@ class ParameterState:
     encoding: GradientEncoding
     is_direct: bool  # the sender may submit the gradient without Python
     group: GradientGroup | None = None
-    belongs_in_bucket: bool = False  # it was on a GPU and had a size when the reducer got it
+    revision: int = 0  # how often the parameter was replaced
     view: torch.Tensor | None = None  # stores the gradient; the script gets only aliases of it
     overlap: Overlap = Overlap.NONE  # what its hook sends
 
@@ -115,9 +115,8 @@ class GradientGroup:
 
     @property
     def name(self) -> str:
-        """The first parameter's name and the number of others."""
-        more = f" and {len(self.states) - 1} more" if len(self.states) > 1 else ""
-        return f"{self.states[0].name}{more}"
+        """The name of the group's operation."""
+        return operation_name(self.states)
 
     def trainable(self) -> list[ParameterState]:
         """Returns the members that require grad."""
@@ -140,6 +139,12 @@ class GradientGroup:
     def reset(self) -> None:
         """Resets the count for the next step."""
         self._remaining = sum(state.parameter.requires_grad for state in self.states)
+
+
+def operation_name(states: Sequence[ParameterState]) -> str:
+    """Returns the first parameter's name and the number of others."""
+    more = f" and {len(states) - 1} more" if len(states) > 1 else ""
+    return f"{states[0].name}{more}"
 
 
 def in_memory_order(gradient: torch.Tensor) -> torch.Tensor:

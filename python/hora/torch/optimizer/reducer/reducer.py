@@ -13,6 +13,7 @@ from hora.codecs import Codec
 from hora.errors import HoraError, NotInitializedError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.operations import race_check
 from hora.torch.optimizer.reducer.access_watch import AccessWatch
+from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
@@ -114,6 +115,7 @@ class GradientReducer:
             bucket_bytes=bucket_cap_mb * 2**20 if listener is None and custom is None else None,
             has_views=has_views and active,
             on_first_pass=weak_callback(self._on_first_pass),
+            on_first_ready=weak_callback(self._on_first_ready),
             on_ready=weak_callback(self._on_ready),
             on_further_pass=weak_callback(self._on_further_pass),
             on_suspend=weak_callback(self._on_suspend),
@@ -126,11 +128,17 @@ class GradientReducer:
             self._tracked, encoding, self.feedback, keeps_layouts=listener is None
         )
         self._results = KeptResults(self._tracked, self._step)
+        self._buckets = BucketAgreement(self._tracked, self._reductions, encoding.process_set)
         self._voter = Voter(
-            self._tracked, self._reductions, self._overlap, self._results, encoding.op_options
+            self._tracked,
+            self._reductions,
+            self._overlap,
+            self._results,
+            self._buckets,
+            op_options=encoding.op_options,
         )
         self._joins = JoinHandler(
-            encoding.op_options.process_set, self._tracked, self._voter, self._reductions
+            encoding.op_options.process_set, self._buckets, self._voter, self._reductions
         )
         self._vote = _BEFORE_FIRST_VOTE  # the last combined vote
         self.arrived = True
@@ -192,10 +200,8 @@ class GradientReducer:
                 for group in self._tracked.groups:
                     self.submit_group(group)
                     self.end_group(group)
-            elif state.group is not None:
-                self._reductions.start_group(state.group)
             else:
-                self._reductions.start_single(state)
+                self._reductions.start_like_hook(state)
             self._reductions.discard([state])
         group_or_state = state if state.group is None or state.group.is_bucket else state.group
         self.feedback.clear(group_or_state.name)
@@ -443,7 +449,6 @@ class GradientReducer:
         with suppress(HoraError):
             self._reductions.discard_in_place()
         self._reductions.reset()
-        self._tracked.update_buckets()
         self._results.forget()
         self._step.advance(Event.DISCARD)
 
@@ -551,7 +556,6 @@ class GradientReducer:
         self._track_new_results()
         self._reductions.forget_factor()
         self._reductions.reset()
-        self._tracked.update_buckets()
         self._tracked.register_hooks()
         self._tracked.records.remember()
         self._warnings.after_reduction()
@@ -630,6 +634,8 @@ class GradientReducer:
                 if self._custom is not None:
                     self._custom(self._reductions.start_sparse())
                 elif self._listener is None:
+                    if self._vote.needs_buckets:
+                        self._buckets.agree()
                     self._reductions.start_remaining()
             finally:
                 self._reductions.deliver()
@@ -661,6 +667,10 @@ class GradientReducer:
     def _on_first_pass(self, index: int) -> None:
         self._results.on_first_pass(index)
         self._step.advance(Event.PASS)
+
+    def _on_first_ready(self) -> None:
+        self._buckets.drop_after_reset()
+        self._step.on_last_pass()
 
     def _on_ready(self, index: int) -> None:
         state = self._tracked.states[index]

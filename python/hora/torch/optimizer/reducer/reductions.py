@@ -20,6 +20,7 @@ from hora.torch.optimizer.reducer.parameter_state import (
     GradientGroup,
     ParameterState,
     in_memory_order,
+    operation_name,
 )
 from hora.torch.optimizer.reducer.pruning_masks import UnprunedIndices
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
@@ -31,6 +32,7 @@ from hora.torch.optimizer.reducer.weighted_average import (
     start_each,
     start_group,
 )
+from hora.torch.optimizer.replica_check import digest_of
 
 _REGULAR = ParameterVote()
 
@@ -84,17 +86,36 @@ class Reductions:
         """Starts the reduction of a ready gradient, or of the group that it completes."""
         if self._is_abandoned and state.overlap == Overlap.COPY:
             return
+        if self._awaits_agreement(state):
+            return
         group = state.group
         passes_left = self._parameters.collector.passes_left
         if group is None or group.is_bucket or group.is_complete(passes_left):
             self._unsent.append(state)
         while self._factor.has_step_factor(self._parameters.prefix, self.weight) and self._unsent:
             state = self._unsent.pop(0)
-            members = state.group.trainable() if state.group else [state]
+            group = state.group
+            members = state.group_members if group is None or group.is_bucket else group.trainable()
             if self.is_any_sent(state.group_members):
                 continue
             if state.overlap != Overlap.COPY or all(can_copy(s.parameter.grad) for s in members):
-                self._start(members, state.group, state.overlap)
+                self._start(members, group, state.overlap)
+
+    def start_like_hook(self, state: ParameterState) -> None:
+        """Starts the operation in which another rank's hook may have sent the gradient."""
+        if self._awaits_agreement(state):
+            return
+        if state.group is None:
+            self.start_single(state)
+        elif state.group.is_bucket:
+            self.start_whole(state.group)
+        else:
+            self.start_group(state.group)
+
+    def start_whole(self, bucket: GradientGroup) -> None:
+        """Starts a bucket with all of its members, unless a hook has done so."""
+        if not self.is_any_sent(bucket.states):
+            self._start(bucket.states, bucket, Overlap.NONE)
 
     def start_bucket(self, bucket: GradientGroup) -> None:
         """Starts a group in place, for a caller that may wait for it during the backward pass."""
@@ -106,15 +127,21 @@ class Reductions:
                 state.parameter.grad = gradient.clone()
         self._start(members, bucket, Overlap.IN_PLACE)
 
-    def start_remaining(self) -> None:
-        """Starts all missing reductions, with zeros for gradients that only other ranks have."""
-        if self._sender.send_remaining() and self._agreed is _REGULAR:
+    def start_remaining(self, omitted: Container[str] = ()) -> None:
+        """Starts all missing reductions, with zeros for gradients that only other ranks have.
+
+        ``omitted`` has the names of parameters without a group whose gradients stay local.
+        """
+        if not omitted and self._sender.send_remaining() and self._agreed is _REGULAR:
             return
         self._step_factor()  # another rank's hook may have started the exchange of the weights
-        for group in (*self._parameters.groups, *self._parameters.buckets):
+        for group in self._parameters.groups:
             self.start_group(group)
+        for bucket in self._parameters.buckets:  # an outdated bucket may have sent some members
+            self._start(list(filter(self._is_missing, bucket.states)), bucket, Overlap.NONE)
         for state in self._parameters.states:
-            self.start_single(state)
+            if state.name not in omitted:
+                self.start_single(state)
 
     def start_group(self, group: GradientGroup) -> None:
         """Starts the reduction of a group, unless a hook has done so."""
@@ -313,6 +340,14 @@ class Reductions:
         if not (self._factor.is_sent or self._sender.copies()):
             self.forget_factor()
 
+    def _awaits_agreement(self, state: ParameterState) -> bool:
+        """Returns whether the gradient has no bucket yet, or one that has lost a member."""
+        if state.group is None:
+            return self._parameters.needs_bucket(state)
+        return state.group.is_bucket and not all(
+            each.parameter.is_cuda and self.takes_part(each) for each in state.group.states
+        )
+
     def _is_missing(self, state: ParameterState) -> bool:
         return self.takes_part(state) and not self._sender.is_sent(state.index)
 
@@ -363,9 +398,12 @@ class Reductions:
             tensors = list(map(in_memory_order, tensors))
         encodings = [state.encoding for state in states]
         group = states[0].group
-        is_bucket = group is not None and group.is_bucket and _stays_in_bucket(states[0])
+        is_bucket = group is not None and group.is_bucket and encodings[0].codec is None
         key = self._parameters.key(name)
-        return start_group(key, tensors, encodings, factor, is_bucket=is_bucket)
+        digest = None
+        if group and len(states) < len(group.states) and name != states[0].name:
+            digest = digest_of(state.name for state in states)  # the name does not identify them
+        return start_group(key, tensors, encodings, factor, is_bucket=is_bucket, digest=digest)
 
     def _keeps_layout(self, state: ParameterState) -> bool:
         """Returns whether a gradient is sent in its memory order, which saves a GPU two copies."""
@@ -386,7 +424,12 @@ class Reductions:
             if error.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
                 self._factor.match_exchange(self._parameters.prefix)  # only some ranks have weights
             if isinstance(error, MismatchError):
-                raise add_mismatch_hint(error, [each.encoding for each in state.group_members])
+                members = state.group_members
+                raise add_mismatch_hint(
+                    error,
+                    [each.encoding for each in members],
+                    has_frozen=not all(each.can_train for each in members),
+                )
             raise error
 
 
@@ -396,18 +439,14 @@ def _operations(
     """Yields the name and the members of each operation. Sparse rows are gathered separately."""
     dense = []
     for state in states:
-        is_alone = group is None or (group.is_bucket and not _stays_in_bucket(state))
+        # A codec keeps its residuals by the operation's name, which must outlast the buckets.
+        is_alone = group is None or (group.is_bucket and state.encoding.codec is not None)
         if is_alone or state.index in gathered:
             yield state.name, [state]
         else:
             dense.append(state)
     if group is not None and dense:
-        yield group.name, dense
-
-
-def _stays_in_bucket(state: ParameterState) -> bool:
-    """Returns False if the script has moved the parameter, or a codec keeps residuals by name."""
-    return state.parameter.is_cuda and state.encoding.codec is None
+        yield operation_name(dense) if group.is_bucket else group.name, dense
 
 
 def _values_of(gradient: torch.Tensor) -> torch.Tensor:

@@ -15,7 +15,6 @@ from hora import _core
 from hora.codecs import Codec
 from hora.errors import UsageError
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
-from hora.torch.optimizer.reducer.buckets import form_buckets
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.gradient_memory import make_sender
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
@@ -34,6 +33,7 @@ class HookSettings:
     bucket_bytes: float | None  # None if GPU gradients have no buckets
     has_views: bool
     on_first_pass: Callable[[int], None]
+    on_first_ready: Callable[[], None]
     on_ready: Callable[[int], None]
     on_further_pass: Callable[[int], None]
     on_suspend: Callable[[], None]  # another reducer takes over a parameter
@@ -48,7 +48,7 @@ class TrackedParameters:
         prefix: The prefix of the operation names; empty until ``set_prefix``.
         settings: ``configure`` applies changes to them.
         groups: The groups that the script or a strategy has declared.
-        buckets: The groups of the other GPU parameters.
+        buckets: The groups of the other GPU parameters, on which the ranks have agreed.
         are_direct: Whether the sender may submit every gradient without Python.
         without_view: The parameters whose gradient view is not allocated yet.
     """
@@ -70,7 +70,6 @@ class TrackedParameters:
         self.states: list[ParameterState] = []
         self.groups: list[GradientGroup] = []
         self.buckets: list[GradientGroup] = []
-        self._are_buckets_outdated = False
         self.are_direct = True
         self.hooks: dict[int, RemovableHandle] = {}  # by parameter index
         self.without_view: list[ParameterState] = []
@@ -82,7 +81,7 @@ class TrackedParameters:
             self.records,
             self.sender,
             on_first_pass=settings.on_first_pass,
-            on_first_ready=step.on_last_pass,
+            on_first_ready=settings.on_first_ready,
             on_ready=settings.on_ready,
             on_further_pass=settings.on_further_pass,
             on_foreign=weak_callback(self._move_into_view),
@@ -121,6 +120,7 @@ class TrackedParameters:
             self._without_hook.append(state)
         state.encoding = self._encoding.for_parameter(state.name, parameter)
         state.parameter = parameter
+        state.revision += 1
         state.view = None
         self._register_parameter(state)
         if self.settings.has_views and state not in self.without_view:
@@ -138,22 +138,19 @@ class TrackedParameters:
         self.groups += added
         return added
 
-    def update_buckets(self) -> None:
-        """Forms the buckets again if the parameters have changed.
+    def needs_bucket(self, state: ParameterState) -> bool:
+        """Returns whether the parameter's gradient is reduced in a bucket, once it has one."""
+        parameter = state.parameter
+        if self.settings.bucket_bytes is None or not parameter.is_cuda or is_lazy(parameter):
+            return False
+        return state.group is None or state.group.is_bucket
 
-        All ranks call it between the same votes, while no gradient is being reduced in place.
-        """
-        cap_bytes = self.settings.bucket_bytes
-        if not self._are_buckets_outdated or cap_bytes is None or not self.prefix:
-            return
-        self._are_buckets_outdated = False
-        for bucket in self.buckets:
-            for state in bucket.states:
+    def set_buckets(self, buckets: Iterable[list[ParameterState]]) -> None:
+        """Replaces the buckets. Reductions in flight continue."""
+        for state in self.states:
+            if state.group is not None and state.group.is_bucket:
                 state.group = None
-        members = [s for s in self.states if s.belongs_in_bucket and s.group is None]
-        self.buckets = [
-            GradientGroup(states, is_bucket=True) for states in form_buckets(members, cap_bytes)
-        ]
+        self.buckets = [GradientGroup(states, is_bucket=True) for states in buckets]
         self.sender.set_buckets(
             [(self.key(bucket.name), [s.index for s in bucket.states]) for bucket in self.buckets]
         )
@@ -162,7 +159,6 @@ class TrackedParameters:
         """Names the operations."""
         self.prefix = prefix
         self.update_routes(self.states)
-        self.update_buckets()
 
     def key(self, name: str) -> str:
         """Returns the operation name of a parameter's gradient, or of another operation."""
@@ -249,10 +245,7 @@ class TrackedParameters:
         return self._step.phase is Phase.READY
 
     def _register_parameter(self, state: ParameterState) -> None:
-        parameter = state.parameter
-        state.belongs_in_bucket = parameter.is_cuda and not is_lazy(parameter)
-        self._are_buckets_outdated = True
-        self.collector.set_parameter(state.index, parameter)
+        self.collector.set_parameter(state.index, state.parameter)
         self.update_routes([state])
 
     def _move_into_view(self, index: int) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Container, Mapping
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from hora.errors import UsageError
+from hora.errors import MismatchError, UsageError
 from hora.torch_patches import callers
 
 SHARED_CAUSE = (
@@ -62,6 +63,19 @@ def diverged_gradients_error() -> UsageError:
         "the script has changed the reduced gradients in different ways on the ranks. Call "
         "optimizer.synchronize() on all ranks, also on those without data, and then make the same "
         "changes on all of them"
+    )
+
+
+def different_trainable_error(
+    name: str, names_by_rank: Mapping[int, Container[str]]
+) -> MismatchError:
+    """Returns the error for a parameter that only some ranks train."""
+    training = min(rank for rank, names in names_by_rank.items() if name in names)
+    other = min(rank for rank, names in names_by_rank.items() if name not in names)
+    return MismatchError(
+        f"the ranks' optimizers differ: rank {training} trains '{name}', which is frozen or "
+        f"missing on rank {other}. Set requires_grad and add parameters in the same way on all "
+        "ranks. A rank need not use every trainable parameter"
     )
 
 

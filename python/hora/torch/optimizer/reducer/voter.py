@@ -10,6 +10,7 @@ import torch
 from hora import _core
 from hora.torch.operations.checksums import gpu_checksum
 from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.gradient_memory import gradient_checksum
 from hora.torch.optimizer.reducer.kept_results import KeptResults
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
@@ -38,9 +39,12 @@ class Voter:
         reductions: Reductions,
         overlap: OverlapPolicy,
         results: KeptResults,
+        buckets: BucketAgreement,
+        *,
         op_options: Options,
     ) -> None:
         self._results = results
+        self._buckets = buckets
         self._parameters = parameters
         self._reductions = reductions
         self._overlap = overlap
@@ -62,6 +66,7 @@ class Voter:
             is_stale=bool(self._stale),
             is_invalid=bool(self.invalid),
             is_kept=self._results.are_accumulated,
+            needs_buckets=self._buckets.is_outdated(),
         )
 
     def on_reduced_gradients(self, place: Place, *, reads_all: bool) -> Vote:
@@ -95,6 +100,7 @@ class Voter:
             is_changed=bool(is_replaced),
             is_unchanged=not is_replaced,
             is_kept=not (are_replaced or self._results.are_discarded),
+            needs_buckets=self._buckets.is_outdated(),
             is_unread=is_unread,
         ).with_checksum(checksum)
 
@@ -152,7 +158,7 @@ class Voter:
         for index in parameters.records.frozen():
             if parameters.states[index].parameter.grad is not None or is_sent(index):
                 return True
-        for group in parameters.groups:
-            if len({is_sent(state.index) for state in group.states if state.can_train}) > 1:
-                return True
-        return parameters.sender.has_partly_sent_bucket()
+        return any(
+            len({is_sent(state.index) for state in group.states if state.can_train}) > 1
+            for group in parameters.groups
+        )

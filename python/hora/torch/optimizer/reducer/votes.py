@@ -38,6 +38,7 @@ class Vote(NamedTuple):
     is_irregular: bool = False  # requires_grad does not tell which gradients take part
     is_stale: bool = False  # a copy in flight is not what the rank would send now
     is_kept: bool = False  # the script has not discarded all results of the last reduction
+    needs_buckets: bool = False  # the buckets of the GPU gradients are missing or outdated
 
     # The fields of a rank with local gradients.
     is_due: bool = False  # the gradients need a reduction

@@ -42,10 +42,12 @@ def start_group(
     factor: float | None,
     *,
     is_bucket: bool = False,
+    digest: int | None = None,
 ) -> Started:
     """Starts the reduction of one sparse tensor, or of dense ones in place and with one codec.
 
-    The tensors are first multiplied by ``factor``, unless it is None.
+    The tensors are first multiplied by ``factor``, unless it is None. A ``digest`` is sent as the
+    shape of an empty tensor, so that the operation fails unless all ranks have the same one.
     """
     if encodings[0].is_gathered(tensors[0]):
         return _gather_rows(name, tensors[0], encodings[0], factor)
@@ -55,6 +57,8 @@ def start_group(
     op_options = encodings[0].options_for(name, payloads)
     if factor is not None:
         payloads = [*payloads, payloads[-1].new_empty(0)]
+    if digest is not None:
+        payloads = [*payloads, payloads[-1].new_empty(0, digest)]
     if is_bucket:
         op_options = as_bucket(op_options)
     return start_group_in_place(name, payloads, op_options), restores
@@ -250,12 +254,19 @@ def averaged_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> A
     return (total / weights).to(loss.dtype)
 
 
-def add_mismatch_hint(error: MismatchError, encodings: Iterable[GradientEncoding]) -> MismatchError:
-    """Adds a hint if weights or the pruning masks of ``encodings`` can explain the mismatch."""
+def add_mismatch_hint(
+    error: MismatchError, encodings: Iterable[GradientEncoding], *, has_frozen: bool = False
+) -> MismatchError:
+    """Adds a hint if weights, pruning masks or frozen parameters can explain the mismatch."""
     if error.reason is ErrorReason.SHAPE_MISMATCH and any(each.is_pruned for each in encodings):
         hint = (
             "These shapes encode pruning masks: the ranks have pruned this parameter in different "
             "ways. Call broadcast_parameters(model) after each pruning"
+        )
+    elif error.reason is ErrorReason.SHAPE_MISMATCH and has_frozen:
+        hint = (
+            "The ranks may have frozen different members of this group: set requires_grad in the "
+            "same way on all ranks"
         )
     elif error.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
         hint = (
