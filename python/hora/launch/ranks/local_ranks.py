@@ -19,6 +19,7 @@ from hora.launch.options.gpu_slices import gpu_environments
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.environment import rank_environment, size_variables, slurm_task_environment
 from hora.launch.ranks.event_loop import min_timeout
+from hora.launch.ranks.loader_workers import SparedWorkers
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.process_tree import (
     descendants,
@@ -79,6 +80,7 @@ class LocalRanks:
         self._notifier: PeerFailureNotifier | None = None
         self._has_children = True
         self._is_killing = False
+        self._workers = SparedWorkers()
         # Only jobs that outlive a failure use these.
         self._memory = memory
         self._stopped_ranks: StoppedRankDetector | None = None
@@ -196,7 +198,7 @@ class LocalRanks:
         for rank in self.ranks:
             if rank.is_running:
                 rank.sent_signal = signal.SIGTERM
-                rank.signal_group(signal.SIGTERM)
+        self.signal(signal.SIGTERM)
 
     def _advance_stop(self) -> None:
         """Kills what is left once the ranks have exited or their grace period has ended."""
@@ -269,6 +271,7 @@ class LocalRanks:
         """Reaps all children that have exited and returns the ranks among them."""
         statuses, self._has_children = reap_children()
         self._spares.on_reaped({pid for pid, _ in statuses})
+        self._workers.terminate_orphans()
         by_pid = {rank.pid: rank for rank in self.ranks if rank.is_running}
         exited = []
         for pid, status in statuses:
@@ -307,7 +310,10 @@ class LocalRanks:
                 self.evict(rank.slot, f"it had been stopped for {detector.timeout_s:g} s")
 
     def signal(self, signum: int) -> None:
-        """Sends a signal to the process group of every rank."""
+        """Sends a signal to the process group of every rank. SIGTERM spares loader workers."""
+        if signum == signal.SIGTERM:
+            self._workers.terminate_groups(self.ranks)
+            return
         if self._stopped_ranks and signum in (signal.SIGSTOP, signal.SIGCONT):
             self._stopped_ranks.is_job_suspended = signum == signal.SIGSTOP
         for rank in self.ranks:
@@ -321,7 +327,7 @@ class LocalRanks:
         """Sends SIGTERM to every rank, or to their descendants once all ranks have exited."""
         self._terminate_ranks()
         if not any(rank.is_running for rank in self.ranks):
-            signal_processes(_stoppable_descendants(), signal.SIGTERM)
+            self._workers.terminate(_stoppable_descendants())
 
     def kill(self) -> None:
         """Sends SIGKILL to every descendant, including those that appear later."""
