@@ -37,6 +37,7 @@ __all__ = [
     "unregistered",
 ]
 
+AGREEMENT = "process_sets.agree"  # the collective that precedes each change of the sets
 _GLOBAL = 0
 
 
@@ -380,7 +381,7 @@ def _exchange(text: str) -> list[str]:
     """Returns the text of every rank."""
     global _exchanges  # noqa: PLW0603
     _exchanges += 1
-    parts = allgather_bytes(text.encode(), "process_sets.agree", _core.Options(_core.ALLGATHER))
+    parts = allgather_bytes(text.encode(), AGREEMENT, _core.Options(_core.ALLGATHER))
     return [part.decode() for part in parts]
 
 

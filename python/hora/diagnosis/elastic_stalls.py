@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+ARRIVAL = "hora.elastic.stages.current"  # the first collective of an elastic call
 _ABORT = "The job aborts"  # starts the engine's advice; see csrc/hora/engine/stall_log.cc
 _REGROUP = "The ranks form a new group"
 

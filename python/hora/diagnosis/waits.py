@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from hora.diagnosis.elastic_stalls import ARRIVAL
 from hora.diagnosis.report import Group, Pending, Report, is_monitored_barrier, ranks_of
 
 if TYPE_CHECKING:
@@ -53,9 +54,11 @@ class _Member:
         """Yields each operation that the rank waits for, after whether it has timed out."""
         for index, pending in enumerate(self.pending):
             has_timed_out = index < len(self.timed_out)
-            # A background thread that waits for a message is usually a listener.
+            # A background thread that waits for a message is usually a listener. The arrival of an
+            # elastic call stays pending while the rank runs its reset callbacks.
+            is_passive = _is_message(pending) or pending["name"] == ARRIVAL
             is_blocked = pending["waiter"] == "main" or (
-                pending["waiter"] == "other" and (has_timed_out or not _is_message(pending))
+                pending["waiter"] == "other" and (has_timed_out or not is_passive)
             )
             if is_blocked and (has_timed_out or pending["age_s"] >= _MIN_WAIT_S):
                 yield has_timed_out, pending

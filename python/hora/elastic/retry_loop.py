@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
 from hora._internal.script_warnings import warn
 from hora.core.ops import initial_sequence_counters, save_sequence_counters
 from hora.diagnosis.elastic_stalls import elastic_stalls
+from hora.elastic.arrival import Setup
 from hora.elastic.stages.replay import Replay, stages
 from hora.elastic.stages.signature import signature_of
 from hora.elastic.state import BaseState, jax_collectives, wait_for_device
@@ -26,13 +27,18 @@ from hora.errors import (
     UsageError,
 )
 from hora.membership import detect
-from hora.membership.launcher_protocol import KeepRanks, Message, TrainingFinished, TrainingStarted
+from hora.membership.launcher_protocol import (
+    KeepRanks,
+    Message,
+    RanksArrived,
+    TrainingFinished,
+    TrainingStarted,
+)
 from hora.membership.launchers.horarun import NoNextGroupError
 from hora.membership.root_cause import find_rank_loss, unwrap_error
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
-    has_run_collectives,
     registration_batches,
     remove_process_set,
     unregistered,
@@ -107,7 +113,7 @@ def run(
     The wrapper synchronizes the state to the last commit and calls ``func``. It forms a new group
     and calls ``func`` again when a rank fails, or when ``state.commit()`` finds a process waiting
     to join. It also recognizes a lost rank in the errors of PyTorch, TensorFlow and JAX. Other
-    errors propagate. Once a rank has returned from ``func`` and exited, the job ends.
+    errors propagate. Once rank 0 has returned from ``func`` and exited, the job ends.
 
     A script may make several such calls. In a new process, a call that the job has finished loads
     its final state and returns its recorded value, without running ``func``.
@@ -135,19 +141,12 @@ def run(
     return cast("Callable[Concatenate[_State, _Params], _Result]", call)
 
 
-class _Setup(NamedTuple):
-    """The collectives of the script before its first call, which every new process repeats."""
-
-    has_collectives: bool  # other than those that add process sets
-    early_sets: list[list[ProcessSet]]  # the sets that the script adds before those collectives
-
-
 class _Call:
     """One call of an elastic function, with all its attempts."""
 
-    _setup = _Setup(False, [])
     # A new process registers the process sets of its first call before it meets the other ranks.
     _first_sets: ClassVar[list[list[ProcessSet]]] = []
+    _early_sets: ClassVar[list[list[ProcessSet]]] = []  # those before its first collective
     _needs_reset = False  # a group has formed since the last sync, possibly in a skipped call
 
     def __init__(self, state: Recoverable, signature: str) -> None:
@@ -158,14 +157,9 @@ class _Call:
         self._sets = registration_batches()
         self._started_stage: int | None = None  # the state has a commit of this stage
         self._has_reset_first = False  # the callbacks have run in the current group
-        if not detect.session.may_replace_ranks():
+        if not (stages.index or stages.is_nested) or not detect.session.may_replace_ranks():
             _Call._first_sets = self._sets
-            _Call._setup = _Setup(False, self._sets)
-        elif not (stages.index or stages.is_nested):
-            _Call._first_sets = self._sets
-            has_collectives = has_run_collectives() and not attempts.has_contexts
-            early_sets = registration_batches(before_collectives=has_collectives)
-            _Call._setup = _Setup(has_collectives, early_sets)
+            _Call._early_sets = registration_batches(before_collectives=True)
         elif self._sets == _fitting(_Call._first_sets):  # the group may grow again
             self._sets = _Call._first_sets
 
@@ -209,34 +203,35 @@ class _Call:
     def _meet_ranks(self, is_new_group: bool) -> Replay | None:
         """Matches the setup code of new processes, and waits until they make this call too."""
         elastic_stalls.is_admitting = is_new_group
-        if is_new_group:
-            _add_missing(_Call._setup.early_sets)
-            self._has_reset_first = self._may_reset_first()
-            if self._has_reset_first:
-                self._reset_first()
+        self._has_reset_first = False
+        setup = None
+        if is_new_group and attempts.has_contexts:  # a new process runs its setup code alone
             _add_missing(_Call._first_sets)
-        replay = stages.catch_up()
+        elif is_new_group:
+            _add_missing(_Call._early_sets)
+            setup = Setup(lambda: _add_next(_Call._first_sets), self._reset_first)
+        replay = stages.catch_up(setup)
+        if is_new_group:
+            _add_missing(_Call._first_sets)
         elastic_stalls.is_admitting = False
+        if detect.is_elastic() and (is_new_group or not stages.is_nested):
+            detect.session.send_to_launcher(RanksArrived())
         return replay
 
-    def _may_reset_first(self) -> bool:
-        """Returns whether the reset callbacks precede hora's own collectives, as in Horovod.
-
-        They must if a new process waits for them in its setup code. Otherwise they follow the
-        collectives that restore what they may use: groups, process sets or a ``TorchState``.
-        """
-        if _Call._setup.has_collectives:
-            return True
-        has_later_sets = self._sets != _Call._first_sets
-        return not (attempts.has_contexts or has_later_sets or self._hooks._resumes_before_reset)
-
     def _reset_first(self) -> None:
+        """Runs the reset callbacks for a new process that waits for their collectives.
+
+        Otherwise they follow the collectives that restore what they may use: groups, process sets
+        or a ``TorchState``.
+        """
+        self._has_reset_first = True
         if not self._hooks._resumes_before_reset:
             self._start_stage()  # so that a further failure undoes the callbacks
-        with initial_sequence_counters() if _Call._setup.has_collectives else nullcontext():
+        with initial_sequence_counters():
             self._hooks._reset_first(self._state.on_reset)
             wait_for_device()
         _Call._needs_reset = False
+        _add_missing(_Call._first_sets)
 
     def _skip(self, replay: Replay) -> Any:
         if replay.is_shared:
@@ -246,9 +241,7 @@ class _Call:
         self._hooks._is_stale = False
         result = stages.skip(self._recorder, replay)
         # The final state of the call has replaced the effect of the reset callbacks.
-        if self._has_reset_first and not _Call._setup.has_collectives:
-            _Call._needs_reset = True
-        elif self._has_reset_first and not replay.is_shared:
+        if self._has_reset_first and not replay.is_shared:
             stages.is_stale = True  # this rank cannot run their collectives again alone
         return result
 
@@ -365,6 +358,13 @@ def _add_missing(sets: list[list[ProcessSet]]) -> None:
     for batch in _fitting(sets):
         if missing := unregistered(batch):
             add_process_sets(missing)
+
+
+def _add_next(sets: list[list[ProcessSet]]) -> bool:
+    """Registers the first batch that ``_add_missing`` would. Returns whether there is one."""
+    missing = list(filter(unregistered, _fitting(sets)))
+    _add_missing(missing[:1])
+    return bool(missing)
 
 
 def _fitting(sets: list[list[ProcessSet]]) -> list[list[ProcessSet]]:

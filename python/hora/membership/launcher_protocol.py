@@ -135,6 +135,10 @@ class TrainingStarted(_Message):
     """The sender has entered ``elastic.run``, so exit status 0 does not mean that it finished."""
 
 
+class RanksArrived(_Message):
+    """All ranks of the generation have entered the sender's call of ``elastic.run``."""
+
+
 class TrainingFinished(_Message):
     """The sender's ``elastic.run`` has returned."""
 
@@ -259,6 +263,7 @@ Message = (
     | PeerExited
     | Committed
     | TrainingStarted
+    | RanksArrived
     | TrainingFinished
     | SigtermReceived
     | SigtermHandled

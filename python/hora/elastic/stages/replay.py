@@ -23,6 +23,7 @@ from hora.core.ops import (
     load_sequence_counters,
     reset_count,
 )
+from hora.elastic.arrival import Setup, gather_on_arrival
 from hora.elastic.references import array_bytes
 from hora.elastic.stages.log import Call, Record, StageLog
 from hora.elastic.stages.plan import Jump, Report, Skip, plan_catch_up
@@ -139,15 +140,17 @@ class Stages:
 
     # --- catching up -----------------------------------------------------------------------------
 
-    def catch_up(self) -> Replay | None:
+    def catch_up(self, setup: Setup | None = None) -> Replay | None:
         """Waits until all ranks are in the job's current stage, or returns a replay. Collective.
 
-        Raises ``UsageError`` on all ranks if some rank cannot reach that stage.
+        A survivor passes ``setup`` in a new group. Raises ``UsageError`` on all ranks if some rank
+        cannot reach that stage.
         """
         while detect.session.may_replace_ranks():
             logged = self._log.last_call
             own = [self.index, logged.stage if logged else 0, self._depth]
-            stages, entered, depths = zip(*_allgather(own, "current"), strict=True)
+            stages, entered, depths = zip(*gather_on_arrival(own, setup), strict=True)
+            setup = None
             if len(set(depths)) > 1:
                 raise UsageError(
                     f"hvd.elastic.run: rank {depths.index(min(depths))} cannot join the job inside "

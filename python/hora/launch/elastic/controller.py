@@ -88,7 +88,10 @@ class ElasticController:
         match message:
             case protocol.TrainingStarted():
                 report.is_training = True
+                report.awaits_peers = True
                 report.has_returned = False
+            case protocol.RanksArrived():
+                report.awaits_peers = False
             case protocol.TrainingFinished():
                 report.is_training = False
                 report.has_returned = True

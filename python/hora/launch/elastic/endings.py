@@ -9,18 +9,39 @@ from hora.launch.elastic.generations import Generations
 from hora.launch.ranks.exit_status import format_ranks
 
 
+def is_training_incomplete(generations: Generations) -> bool:
+    """Returns whether the early return of a rank makes the job fail."""
+    return generations.has_stopped_root or generations.has_unfinished_call
+
+
 def describe_early_return(generations: Generations) -> str:
-    """Names the rank whose return has ended the job. Returns "" unless others were stopped."""
-    finished = generations.finished
-    if finished is None or not generations.stopped:
+    """Names the ranks that have returned while others trained. Returns "" if there are none."""
+    if generations.finished and generations.stopped:
+        return _describe_stop(generations)
+    if not generations.finished_early:
         return ""
+    early = format_ranks(sorted(rank.slot for rank in generations.finished_early))
+    return f"{early} returned from the training function early, and the other ranks continued"
+
+
+def _describe_stop(generations: Generations) -> str:
+    finished = generations.finished_root or generations.finished[0]
+    subject = f"rank {finished.slot} ({finished.location})"
+    stopped = format_ranks(sorted(generations.stopped))
+    if generations.has_unfinished_call:
+        return (
+            f"{subject} has exited between two calls of hvd.elastic.run, so {stopped} could not "
+            "run the next call. The job fails, because its training is incomplete. To stop early, "
+            "omit that call on all ranks. To have a rank replaced, exit with a nonzero status"
+        )
     message = (
-        f"rank {finished.slot} ({finished.location}) has returned from the training function, "
-        f"which ends the job before {format_ranks(sorted(generations.stopped))} returned"
+        f"{subject} has returned from the training function, which ends the job before {stopped} "
+        "returned"
     )
     if generations.has_stopped_root:
         message += (
-            ". The job fails, because rank 0 has not run the code after that function, which "
-            "usually saves the model. Return on all ranks, or call hvd.join() first"
+            ". The job fails, because too few ranks are left, and rank 0 has not run the code "
+            "after that function, which usually saves the model. Return on all ranks, call "
+            "hvd.join() first, or lower --min-np"
         )
     return message

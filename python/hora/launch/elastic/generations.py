@@ -3,8 +3,9 @@
 A *generation* is one group of ranks, from its rendezvous until a member leaves. Processes are
 identified by their *slot*, the rank with which they were started; each generation assigns its own
 ranks. In an elastic job, the remaining members form a new generation after a failure, and a process
-that starts later is a *pending join* until the members re-rendezvous. Once a member has finished
-its training and exited, no process that still trains gets another generation.
+that starts later is a *pending join* until the members re-rendezvous. Once rank 0 has finished its
+training and exited, no process that still trains gets another generation. After any other rank, the
+job continues if enough processes remain.
 """
 
 from __future__ import annotations
@@ -97,7 +98,8 @@ class Generations:
 
     ``min_size`` is the smallest size of an elastic job, or None if a failure ends the job. In an
     elastic job, a member is evicted if it has not asked to join ``timeout_s`` after the first
-    member did. Pending joins wait up to ``timeout_s`` for other starting processes.
+    member did. That timeout is suspended while rank 0 runs the code after a training function,
+    which may save the model. Pending joins wait up to ``timeout_s`` for other starting processes.
     """
 
     def __init__(
@@ -112,8 +114,10 @@ class Generations:
         self._host_of = {slot: host for host, slots in enumerate(hosts) for slot in slots}
         self.members = set(self._host_of)  # the running slots of the current generation
         self.has_ended = False  # a member has left the current generation
-        self.finished: Rank | None = None  # the first member that has finished and exited
+        self.finished: list[Rank] = []  # the members that have finished and exited
         self.stopped: set[int] = set()  # the members that were told to exit for that reason
+        self.has_unfinished_call = False  # one of them was in a call that some rank has not entered
+        self.finished_early: list[Rank] = []  # the finished ranks without which others trained on
         self.allows_new_root = False  # rank 0 may be a process that has no state yet
         self.orders_by_slot = False  # the ranks of a host always follow the order of its slots
         self._slots_by_size = {self._current.size: self._current.slots}  # of the last generations
@@ -127,6 +131,7 @@ class Generations:
         self._min_size = min_size
         self._timeout_s = timeout_s
         self._waiting_since: float | None = None
+        self._is_eviction_suspended = False
         self._pending_since: float | None = None  # None once the members were notified
 
     def request_join(self, slot: int, request: protocol.JoinRequest) -> None:
@@ -157,6 +162,9 @@ class Generations:
         """Withdraws a join request that timed out, and replies with the reason for the delay."""
         if slot not in self._candidates:
             return
+        if self._is_root_saving() and slot in self._waiting_to_train() - self._awaiting_peers():
+            self._stop({slot})  # as the exit of rank 0 would
+            return
         missing = self.members - self._waiting
         ranks = [rank for rank in self._transport.ranks if rank.slot in missing]
         if not ranks and self._min_size:
@@ -171,8 +179,8 @@ class Generations:
         """Removes a process that exited or was lost. The caller must then call ``advance``."""
         if self._min_size is not None:
             self.has_ended |= rank.slot in self.members
-            if rank.slot in self.members and rank.has_finished and self.finished is None:
-                self.finished = rank
+            if rank.slot in self.members and rank.has_finished:
+                self.finished.append(rank)
         elif rank.exit_code and not self._failure:
             self._failure = describe_failure(rank)
             if hint := signal_hint(rank, oom_kills=0):
@@ -207,6 +215,12 @@ class Generations:
     def has_stopped_root(self) -> bool:
         """Whether rank 0 of the current generation is among the ``stopped`` members."""
         return any(self.rank_of(slot) == 0 for slot in self.stopped)
+
+    @property
+    def finished_root(self) -> Rank | None:
+        """Rank 0 of the current generation, if it has finished and exited."""
+        root = self._current.slots[:1]
+        return next((rank for rank in self.finished if rank.slot in root), None)
 
     @property
     def num_missing(self) -> int:
@@ -245,8 +259,10 @@ class Generations:
                 self._transport.send(slot, protocol.JobFailed(self._failure))
             self._waiting = set()
             self._pending_joins = set()
-        if self.finished:
-            self._stop_training()
+        if self._has_training_ended():
+            self._stop(self._waiting_to_train())
+            self._dismiss(set(self._pending_joins))
+        self._suspend_eviction(bool(self._waiting) and self._is_root_saving())
         self._dismiss(set(filter(self.is_unneeded, self._pending_joins)))
         self._notify_of_pending_joins()
         if self._until_eviction() == 0:
@@ -284,6 +300,8 @@ class Generations:
         return kept if self.allows_new_root or kept.slots[0] == default.slots[0] else default
 
     def _start_next(self) -> None:
+        if self.finished and self._waiting_to_train():
+            self.finished_early += self.finished
         self._current = self._next_generation()
         self._slots_by_size[self._current.size] = self._current.slots
         self.members = set(self._current.slots)
@@ -292,12 +310,14 @@ class Generations:
         self._retrying = set()
         self._pending_joins = set()
         self._waiting_since = self._pending_since = None
-        self.finished = None  # the script has formed this group itself, after its training
+        self.finished = []
         self.stopped = set()
+        self.has_unfinished_call = False
         for rank in self._transport.ranks:
             if rank.slot in self.members:
                 rank.is_member = True
                 rank.has_joined = False
+                rank.exit_report.awaits_peers = True
         self._transport.start_generation(self._current)
         self._notify_of_release()  # released members stayed only to pass on their state
 
@@ -341,11 +361,47 @@ class Generations:
         if self._released & self.members and len(remaining) >= max(1, self._min_size or 0):
             self._notify_members()
 
-    def _stop_training(self) -> None:
-        """Dismisses the processes that have asked to join in order to continue the training."""
+    def _is_root_saving(self) -> bool:
+        """Returns whether rank 0 has returned from a training function, and runs the code after."""
+        root = self.process_of(0)
+        late = self.members - self._waiting
+        return root is not None and root.slot in late and root.exit_report.has_returned
+
+    def _suspend_eviction(self, is_suspended: bool) -> None:
+        """Stops the timeout of the late members, or starts it again in full."""
+        if is_suspended:
+            self._waiting_since = None
+        elif self._is_eviction_suspended and self._waiting:
+            self._waiting_since = self.clock()
+        self._is_eviction_suspended = is_suspended
+
+    def _has_training_ended(self) -> bool:
+        """Returns whether the exits of the finished members end the training of all others."""
+        if not self.finished:
+            return False
+        if self.finished_root or (self._waiting == self.members and not self._waiting_to_train()):
+            return True
+        remaining = sum(
+            (rank.is_running and not rank.is_released)
+            or (rank.exit_code == 0 and rank.has_work_left)  # it is about to be replaced
+            for rank in self._transport.ranks
+        )
+        return remaining < (self._min_size or 0)
+
+    def _waiting_to_train(self) -> set[int]:
+        """Returns the members that have asked to join in order to continue the training."""
         training = {rank.slot for rank in self._transport.ranks if rank.exit_report.is_training}
-        self.stopped |= training & self._waiting
-        self._dismiss(training & self._waiting | self._pending_joins)
+        return training & self._waiting
+
+    def _awaiting_peers(self) -> set[int]:
+        """Returns the slots in a call of ``elastic.run`` that some rank has not entered."""
+        return {rank.slot for rank in self._transport.ranks if rank.exit_report.awaits_peers}
+
+    def _stop(self, slots: set[int]) -> None:
+        """Dismisses members whose training cannot continue."""
+        self.stopped |= slots
+        self.has_unfinished_call |= bool(slots & self._awaiting_peers())
+        self._dismiss(slots)
         if not self._waiting:  # no rank waits for the members that are saving their results
             self._waiting_since = None
 

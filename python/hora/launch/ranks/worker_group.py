@@ -20,6 +20,7 @@ class ExitReport:
     ranks: tuple[int, ...] = ()  # the ranks (current generation) that caused a secondary failure
     made_progress: bool = False  # a replacement would resume from a later commit
     is_training: bool = False  # it has entered hvd.elastic.run, and that call has not returned
+    awaits_peers: bool = False  # some rank of its generation has yet to enter that call
     has_returned: bool = False  # its latest call of hvd.elastic.run has returned
     has_received_sigterm: bool = False  # and the script has a handler for it
     is_handling_sigterm: bool = False  # that handler has not returned

@@ -411,6 +411,8 @@ class TorchState(ObjectState):
             self._snapshot.store(initial, contents.capture())
         self._resumed_in = reset_count()
         self._must_resume = False
+        if self._reset_in != reset_count():  # a further failure has ended the callbacks' group
+            self._reset_changes = None
         if checkpoint is not None:
             checkpoint.wait()  # another rank may become the writer
         flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)

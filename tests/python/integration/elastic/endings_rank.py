@@ -5,6 +5,7 @@ Usage: endings_rank.py FOLDER STATE HANDLER EVENT...
 STATE is "object" or "torch". HANDLER says how the script handles SIGTERM: "exit", "os._exit",
 "exit later" or "return later". An EVENT is SLOTS:POINT:ACTION. POINT is a step, "start", "setup"
 or "end". The event occurs once in each of the slots, or in every process if it ends with "!".
+The POINT "between" divides the training into two calls. An unknown ACTION waits for the peer.
 """
 
 from __future__ import annotations
@@ -45,16 +46,26 @@ def take_action(point: object) -> str:
     return ""
 
 
+def outlast_peer() -> None:
+    """Leaves the group, and waits until slot 1 has exited."""
+    hora.shutdown()
+    while Path("/proc", (FOLDER / "pid 1").read_text()).exists():
+        time.sleep(0.01)
+
+
 def reach(point: object) -> bool:
     """Performs the planned action. Returns whether the training function must return."""
     (FOLDER / f"reached {SLOT}.{point}").touch()
     action = take_action(point)
-    while action and not all((FOLDER / f"reached {slot}.{point}").exists() for slot in "01"):
+    awaited = "" if action in ("", "outlast peer") else "01"
+    while not all((FOLDER / f"reached {slot}.{point}").exists() for slot in awaited):
         time.sleep(0.01)  # so that the action does not interrupt the peer's last commit
     if action.startswith("SIG"):
         signal.raise_signal(signal.Signals[action])
     elif action.startswith("exit "):
         sys.exit(int(action.removeprefix("exit ")))
+    elif action == "outlast peer":
+        outlast_peer()
     elif action == "lose host":
         os.kill(os.getppid(), signal.SIGKILL)
     while action in ("lose host", "pause"):
@@ -65,8 +76,8 @@ def reach(point: object) -> bool:
 
 
 @hora.elastic.run
-def train(state: Any) -> None:
-    while state.step < 10:
+def train(state: Any, steps: int) -> None:
+    while state.step < steps:
         state.step += 1
         state.commit()
         if reach(state.step):
@@ -76,6 +87,7 @@ def train(state: Any) -> None:
 def main() -> None:
     signal.signal(signal.SIGTERM, handle_sigterm)
     assert signal.getsignal(signal.SIGTERM) is handle_sigterm
+    (FOLDER / f"pid {SLOT}").write_text(str(os.getpid()))
     reach("start")
     hora.init()
     assert signal.signal(signal.SIGTERM, handle_sigterm) is handle_sigterm
@@ -86,9 +98,13 @@ def main() -> None:
         state: Any = TorchState(step=0)
     else:
         state = BaseObjectState(step=0)
-    train(state)
+    if any(":between:" in event for event in EVENTS):
+        train(state, 5)
+        reach("between")
+    train(state, 10)
+    is_root = hora.rank() == 0
     reach("end")
-    if hora.rank() == 0:
+    if is_root:
         print(f"saved step {state.step}")
 
 

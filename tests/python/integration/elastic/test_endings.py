@@ -37,8 +37,19 @@ ENDINGS = {
     "rank 0 returns": Ending(
         ["0:5:return"], 0, 5, r"rank 0 \(pid .*\) has returned .* before rank 1 returned\n"
     ),
-    "another rank returns": Ending(
-        ["1:5:return"], 1, None, r"rank 1 \(pid .*\) has returned .* rank 0 has not run the code"
+    "another rank returns": Ending(["1:5:return"], 0, 10, "rank 1 returned .* ranks continued"),
+    "another rank returns and too few are left": Ending(
+        ["1:5:return"],
+        1,
+        None,
+        r"rank 1 \(pid .*\) has returned .* rank 0 has not run the code",
+        options=("--min-np=2",),
+    ),
+    "rank 0 exits between two calls": Ending(
+        ["0:between:exit 0"], 1, None, r"rank 0 \(pid .*\) has exited between two calls"
+    ),
+    "all ranks exit between two calls after SIGTERM": Ending(
+        ["01:between:SIGTERM"], 0, None, "instead, exit in the signal handler", "exit later"
     ),
     "one rank fails": Ending(["0:5:SIGKILL"], 0, 10, "killed by SIGKILL"),
     "one rank exits": Ending(["0:5:exit 0"], 0, 10, REPLACED),
@@ -104,6 +115,14 @@ def check(job: subprocess.Popen[str], ending: Ending) -> None:
 @pytest.mark.parametrize("name", ENDINGS)
 def test_exit_status_follows_the_table_of_endings(start, name):
     check(start(ENDINGS[name]), ENDINGS[name])
+
+
+@pytest.mark.parametrize("start", ["one host"], indirect=True)
+def test_rank_0_saves_for_longer_than_its_peer_can_wait(start):
+    events = ["01:start:meet", "0:5:return", "0:end:outlast peer"]
+    options = ("--min-np=1", "--start-timeout=4", "--elastic-timeout=5")
+    ending = ENDINGS["rank 0 returns"]._replace(events=events, options=options)
+    check(start(ending), ending)
 
 
 def test_signal_to_the_launcher_ends_the_job_although_the_handlers_exit_with_0(start, tmp_path):

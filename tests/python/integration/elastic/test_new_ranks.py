@@ -14,16 +14,35 @@ from support.jobs.waiting import wait_until
 
 WARM_UP = Path(__file__).with_name("warm_up_rank.py")
 SLOW_SETUP = Path(__file__).with_name("slow_setup_rank.py")
+OTHER_SETUP = Path(__file__).with_name("other_setup_rank.py")
 TIMEOUT_S = 120
 
 
 @pytest.mark.cpu_bound
-@pytest.mark.parametrize("state", ["object", "late set", "torch"])
+@pytest.mark.parametrize("state", ["object", "late set", "join", "torch"])
 def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, state):
     options = ["-np=2", "--min-np=1", "--spares=0", "--no-prefix"]
     job = horarun(options, [str(WARM_UP), str(tmp_path), state], tmp_path / "output")
     assert job.exit_code == 0, job.output
     assert job.output.count("step 6, rate 4, size 2") == 2, job.output
+
+
+@pytest.mark.cpu_bound
+@pytest.mark.parametrize(
+    ("case", "size"), [("download", 3), ("late warm-up", 3), ("no replacement", 2)]
+)
+def test_reset_callbacks_run_first_only_if_a_new_rank_waits_for_them(tmp_path, case, size):
+    options = ["-np=3", f"--min-np={size}", "--spares=0", "--reset-limit=1"]
+    job = horarun(options, [str(OTHER_SETUP), str(tmp_path), case], tmp_path / "output")
+    assert job.exit_code == 0, job.output
+    assert job.output.count(f"counted {size} ranks") == size, job.output
+
+
+def test_survivors_on_two_hosts_match_the_warm_up_step_of_a_new_rank(two, tmp_path):
+    script = [sys.executable, str(OTHER_SETUP), str(tmp_path), "late warm-up"]
+    job = two.start("h1", two.horarun("-H", "h1:1,h2:2", "--min-np=3", "--spares=0", *script))
+    out, err = job.communicate(timeout=TIMEOUT_S)
+    assert (job.returncode, out.count("counted 3 ranks")) == (0, 3), err
 
 
 @contextmanager

@@ -2,8 +2,8 @@
 
 Usage: warm_up_rank.py FOLDER STATE
 
-STATE is "object", "torch" or "late set". Rank 1 is killed in step 3, and its replacement starts
-once rank 0 has continued alone. The callback doubles ``state.rate``.
+STATE is "object", "torch", "late set" or "join". Rank 1 is killed in step 3, and its replacement
+starts once rank 0 has continued alone. The callback doubles ``state.rate``.
 """
 
 from __future__ import annotations
@@ -28,6 +28,10 @@ def make_object_state() -> tuple[Any, Any]:
     early = hora.add_process_set([0])
 
     def step() -> None:
+        if STATE == "join":
+            from hora.torch import join
+
+            join()
         hora.allreduce(numpy.ones(4))
         if early.included():
             hora.allreduce(numpy.ones(4), process_set=early)

@@ -388,3 +388,46 @@ def test_slot_that_is_listed_again_in_time_keeps_its_process():
     job.generations.retain([1])
     job.join(0, 1)
     assert [generation.slots for generation in job.started] == [[0, 1]]
+
+
+def training_job(size: int, min_size: int = 1) -> FakeTransport:
+    job = FakeTransport(size, min_size=min_size)
+    for slot in range(size):
+        job.receive(slot, protocol.TrainingStarted())
+        job.receive(slot, protocol.RanksArrived())
+    return job
+
+
+def test_eviction_timeout_starts_only_when_rank_0_enters_its_next_call(clock):
+    job = training_job(2)
+    job.receive(0, protocol.TrainingFinished())
+    job.join(1)
+    clock.now += 500
+    job.generations.advance()
+    assert job.generations.seconds_left() is None
+    job.receive(0, protocol.TrainingStarted())
+    job.generations.advance()
+    assert (job.evicted, job.generations.seconds_left()) == ([], 30)
+    clock.now += 30
+    job.generations.advance()
+    assert job.evicted == [0]
+
+
+def test_return_of_rank_0_ends_the_training_although_another_rank_exits_first():
+    job = training_job(3)
+    job.join(2)
+    for slot in (1, 0):
+        job.receive(slot, protocol.TrainingFinished())
+        job.exit(slot)
+    assert (job.sent, job.started) == ([(2, protocol.Released())], [])
+
+
+def test_starting_replacement_counts_as_remaining_after_an_early_return():
+    job = training_job(3, min_size=2)
+    job.exit(2, -9)
+    job.restart(2)
+    job.receive(1, protocol.TrainingFinished())
+    job.exit(1)
+    job.join(0)
+    job.join(2, generation=0, joined=False)
+    assert [generation.slots for generation in job.started] == [[0, 2]]
