@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -50,9 +51,20 @@ def count_work() -> Counter[str]:
     waits = ctypes.c_uint64()
     nbytes = ctypes.c_uint64()
     _library().simulator_count_work(ctypes.byref(waits), ctypes.byref(nbytes))
-    logs = Path(os.environ["CUDA_SIMULATOR_DIRECTORY"]).glob(f"launches.{os.getpid()}.*")
-    calls = sum(log.read_text().count("\n") for log in logs)
+    calls = _launch_log().count("\n")
     return Counter(nccl_calls=calls, host_waits=waits.value, bytes_to_host=nbytes.value)
+
+
+def allreduce_counts() -> list[int]:
+    """Returns the number of elements in each NCCL allreduce of this process so far."""
+    return [int(count) for count in re.findall(r"ncclAllReduce\(count=(\d+)", _launch_log())]
+
+
+def nccl_start_stack_bytes() -> int:
+    """Returns the stack size of the thread that has last created an NCCL communicator."""
+    nbytes = ctypes.c_size_t()
+    ctypes.CDLL("libnccl.so.2").simulator_nccl_start_stack(ctypes.byref(nbytes))
+    return nbytes.value
 
 
 def count_queries() -> int:
@@ -110,6 +122,11 @@ def lost_device() -> Iterator[None]:
         yield
     finally:
         _library().simulator_set_device_lost(False)
+
+
+def _launch_log() -> str:
+    logs = Path(os.environ["CUDA_SIMULATOR_DIRECTORY"]).glob(f"launches.{os.getpid()}.*")
+    return "".join(log.read_text() for log in logs)
 
 
 def _library() -> ctypes.CDLL:

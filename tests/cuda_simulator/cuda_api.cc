@@ -15,6 +15,8 @@ namespace cuda_simulator {
 namespace {
 
 constexpr std::size_t kDeviceBytes = std::size_t{16} << 30;
+
+std::size_t allocated_device_bytes = 0;  // of this process; guarded by the simulator's lock
 constexpr int kComputeMajor = 9;
 
 // Like Simulator::Call, for the calls that fail on a lost device.
@@ -70,6 +72,7 @@ void Free(Simulator& simulator, void* address) {
   const bool is_device_memory = allocation != nullptr && allocation->device != kPinned;
   const int device = is_device_memory ? allocation->device : simulator.UseCurrentDevice();
   if (address == nullptr) return;
+  if (is_device_memory) allocated_device_bytes -= allocation->bytes;
   simulator.SynchronizeDevice(device);
   if (simulator.memory().Free(address)) return;
   ReportViolation("invalid access", Concat(CurrentThread().call, " frees unallocated memory"));
@@ -211,7 +214,8 @@ CUresult cuStreamGetCtx(CUstream stream, CUcontext* context) {
 cudaError_t cudaMemGetInfo(std::size_t* free, std::size_t* total) {
   return DeviceCall(__func__, [&](Simulator& simulator) {
     simulator.UseCurrentDevice();
-    *free = *total = kDeviceBytes;
+    *total = kDeviceBytes;
+    *free = kDeviceBytes - std::min(kDeviceBytes, allocated_device_bytes);
   });
 }
 
@@ -222,6 +226,7 @@ cudaError_t cudaMalloc(void** address, std::size_t bytes) {
       throw CudaError{cudaErrorMemoryAllocation};
     }
     *address = simulator.memory().Allocate(bytes, device);
+    allocated_device_bytes += bytes;
   });
 }
 

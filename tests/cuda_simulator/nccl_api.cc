@@ -5,6 +5,7 @@
 // host where those of the real NCCL do; test_life_cycle.py compares the two.
 #include <dlfcn.h>
 #include <nccl.h>
+#include <pthread.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -360,8 +361,20 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 }
 
 static std::atomic<bool> is_start_failing = false;
+static std::atomic<std::size_t> start_stack_bytes = 0;
+
+static void RecordStartStack() {
+  pthread_attr_t attributes;
+  if (pthread_getattr_np(pthread_self(), &attributes) != 0) return;
+  std::size_t bytes = 0;
+  pthread_attr_getstacksize(&attributes, &bytes);
+  pthread_attr_destroy(&attributes);
+  start_stack_bytes = bytes;
+}
 
 void simulator_fail_nccl_start() { is_start_failing = true; }
+
+void simulator_nccl_start_stack(std::size_t* bytes) { *bytes = start_stack_bytes; }
 
 ncclResult_t ncclCommInitRank(ncclComm_t* created, int size, ncclUniqueId id, int rank) {
   return ncclCommInitRankConfig(created, size, id, rank, nullptr);
@@ -370,6 +383,7 @@ ncclResult_t ncclCommInitRank(ncclComm_t* created, int size, ncclUniqueId id, in
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* created, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
   if (is_start_failing) return ncclSystemError;
+  RecordStartStack();
   DelayStart();
   Dl_info caller{};
   dladdr(__builtin_return_address(0), &caller);

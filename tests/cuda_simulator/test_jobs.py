@@ -74,6 +74,19 @@ def test_group_between_hosts_stages_on_all_ranks_if_two_share_a_gpu():
     assert result.returncode == 0 and "share a GPU" in result.stderr, result.stderr
 
 
+def test_nccl_starts_on_a_stack_of_8_mib_if_the_default_is_smaller():
+    script = """
+import torch, cuda_simulator, hora.torch as hvd
+
+hvd.init()
+hvd.allreduce(torch.ones(1, device=hvd.set_device())).item()
+print(cuda_simulator.nccl_start_stack_bytes())
+"""
+    result = run(script, "sh", "-c", 'ulimit -s 2048; exec "$@"', "sh", HORA_NCCL_SINGLE_RANK="1")
+    assert result.returncode == 0, result.stderr
+    assert int(result.stdout) >= 8 << 20
+
+
 # --- Horovod scripts ---
 
 
@@ -165,6 +178,14 @@ def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks
     assert interrupted.returncode == 0 and "SIGKILL" in interrupted.stderr, interrupted.stderr
     weights = torch.tensor(json.loads(interrupted.stdout))
     torch.testing.assert_close(weights, train_in_one_process(ranks))
+
+
+def test_new_rank_gets_the_buckets_of_an_added_group_and_keeps_the_bits(tmp_path):
+    script = Path(__file__).with_name("added_group_program.py").read_text()
+    variables = {"MARKER": str(tmp_path / "killed"), "HORA_STALL_ABORT_SECONDS": "60"}
+    result = run(script, "horarun", "-np", "3", "--min-np", "3", **variables)
+    assert result.returncode == 0 and "SIGKILL" in result.stderr, result.stderr
+    assert "stalled:" not in result.stderr and result.stdout.count("equal: True") == 3
 
 
 def test_killed_rank_aborts_nccl_while_all_threads_are_blocked_in_the_driver():

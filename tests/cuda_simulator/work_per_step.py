@@ -16,60 +16,11 @@ import torch
 import torch.distributed as dist
 
 import cuda_simulator
-
-Shapes = list[tuple[int, ...]]
-
-
-def resnet50() -> Shapes:
-    def convolution(inputs: int, outputs: int, size: int) -> Shapes:
-        return [(outputs, inputs, size, size), (outputs,), (outputs,)]
-
-    shapes = convolution(3, 64, 7)
-    inputs = 64
-    for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
-        for block in range(blocks):
-            shapes += convolution(inputs, width, 1) + convolution(width, width, 3)
-            shapes += convolution(width, 4 * width, 1)
-            shapes += convolution(inputs, 4 * width, 1) if block == 0 else []
-            inputs = 4 * width
-    return [*shapes, (1000, 2048), (1000,)]
-
-
-def bert_large() -> Shapes:
-    def linear(inputs: int, outputs: int) -> Shapes:
-        return [(outputs, inputs), (outputs,)]
-
-    norm: Shapes = [(1024,), (1024,)]
-    layer = 4 * linear(1024, 1024) + norm + linear(1024, 4096) + linear(4096, 1024) + norm
-    return [(30522, 1024), (512, 1024), (2, 1024), *norm, *(24 * layer), *linear(1024, 1024)]
-
-
-class Layer(torch.autograd.Function):
-    """Gives a parameter a gradient at the time at which a layer would."""
-
-    @staticmethod
-    def forward(context, activation, parameter):
-        context.shape = parameter.shape
-        return activation.view_as(activation)
-
-    @staticmethod
-    def backward(context, gradient):
-        return gradient, gradient.new_zeros(context.shape)
-
-
-class Model(torch.nn.ParameterList):
-    def __call__(self) -> torch.Tensor:
-        return self.forward()
-
-    def forward(self) -> torch.Tensor:
-        activation = torch.zeros((), device="cuda")
-        for parameter in self.parameters():
-            activation = Layer.apply(activation, parameter)
-        return activation
+from cuda_simulator.model_shapes import Model, Shapes, bert_large, resnet50
 
 
 def model_of(shapes: Shapes) -> tuple[Model, torch.optim.Optimizer]:
-    model = Model(torch.zeros(shape, device="cuda") for shape in shapes)
+    model = Model(shapes)
     return model, torch.optim.SGD(model.parameters(), lr=0.1)
 
 

@@ -160,9 +160,13 @@ def test_scaler_skips_the_step_on_all_ranks_if_one_overflows(hvd):
 @pytest.mark.ranks(2)
 def test_buckets_follow_the_order_in_which_gradients_become_ready(hvd):
     """Two gradients fill a bucket. The third parameter is added later, and is ready first."""
-    parameters = [torch.zeros(13 << 18, device="cuda", requires_grad=True) for _ in range(3)]
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(parameters[:2], lr=1))
+    parameters = [torch.zeros(13 << 8, device="cuda", requires_grad=True) for _ in range(3)]
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(parameters[:2], lr=1), bucket_cap_mb=0.025)
     optimizer.add_param_group({"params": parameters[2:]})
+    for parameter in parameters[2], parameters[0], parameters[1]:
+        parameter.backward(torch.zeros_like(parameter))
+    optimizer.step()
+    optimizer.zero_grad()
     before = hvd.metrics()["batches"]
     for parameter in parameters[2], parameters[0]:
         parameter.backward(torch.full_like(parameter, hvd.rank()))

@@ -1,0 +1,114 @@
+"""No training loop makes the host wait for the GPU once per gradient."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from hora.torch.operations.residual_guard import ResidualGuard
+from hora.torch.operations.tensor_lists import are_zero
+from torch import nn
+from torch.nn.utils import prune
+
+pytestmark = pytest.mark.ranks(2)
+
+
+def network(layers: int, device: str = "cuda") -> nn.Sequential:
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(8, 8) for _ in range(layers))).to(device)
+
+
+def backward(model: nn.Module) -> None:
+    sum(each.square().sum() for each in model.parameters()).backward()
+
+
+def wrap(hvd, model: nn.Module, **options):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    return hvd.DistributedOptimizer(optimizer, check_replicas=False, **options)
+
+
+def prune_weights(model: nn.Sequential) -> nn.Sequential:
+    for layer in model:
+        prune.custom_from_mask(layer, "weight", layer.weight > 0)
+    return model
+
+
+def zero_after_synchronize(model, optimizer) -> None:
+    optimizer.synchronize()
+    model.zero_grad(set_to_none=False)
+    backward(model)
+
+
+def scale_after_synchronize(model, optimizer) -> None:
+    optimizer.synchronize()
+    for parameter in model.parameters():
+        parameter.grad.mul_(0.5)
+    backward(model)
+
+
+def count_waits(simulator, function, *arguments) -> int:
+    before = simulator.count_work()
+    function(*arguments)
+    return (simulator.count_work() - before)["host_waits"]
+
+
+# What each loop does between backward() and step().
+LOOPS = {
+    "zeroed results": zero_after_synchronize,
+    "scaled results": scale_after_synchronize,
+    "discarded pass": lambda model, _: model.zero_grad(set_to_none=False),
+    "PowerSGD": lambda *_: None,
+    "pruning": lambda *_: None,
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_waits_of_a_step_do_not_grow_with_the_gradients(hvd, simulator, loop):
+    def step(model, optimizer) -> None:
+        optimizer.zero_grad()
+        backward(model)
+        LOOPS[loop](model, optimizer)
+        optimizer.step()
+
+    waits = []
+    for model in network(2), network(6):
+        optimizer = wrap(
+            hvd,
+            model,
+            overlap=False if loop == "discarded pass" else None,
+            algorithm=hvd.PowerSGD(rank=1) if loop == "PowerSGD" else None,
+            pruned=prune_weights(model) if loop == "pruning" else None,
+        )
+        step(model, optimizer)
+        waits.append(count_waits(simulator, step, model, optimizer))
+    assert waits[0] == waits[1] <= (2 if loop == "PowerSGD" else 1)
+
+
+def test_waits_of_the_first_step_do_not_grow_with_the_parameters(hvd, simulator):
+    hvd.allreduce(torch.ones(1, device="cuda"))  # creates the communicator
+    model = nn.ParameterList(torch.ones(4, device="cuda") for _ in range(20))
+    assert count_waits(simulator, wrap(hvd, model).step) < 10
+
+
+def test_residual_guard_reads_all_parameters_together(simulator):
+    model = network(6)
+    guard = ResidualGuard(model.parameters())
+    assert count_waits(simulator, backward, model) == 1
+    guard.observe(parameter.grad for parameter in model.parameters())
+    assert count_waits(simulator, guard.poll) == 1
+
+
+def test_pruned_gradients_are_averaged(hvd):
+    model = prune_weights(network(1))
+    optimizer = wrap(hvd, model, pruned=model)
+    values = torch.arange(64.0, device="cuda").view(8, 8)
+    model[0].weight.backward(values * hvd.rank())
+    optimizer.synchronize()
+    expected = values * model[0].weight_mask * (hvd.size() - 1) / 2
+    torch.testing.assert_close(model[0].weight_orig.grad, expected)
+
+
+def test_only_zeros_count_as_zero():
+    rows = [], [0.0, -0.0], [0.0, 1e-30], [1.0, -1.0], [0.0, torch.nan]
+    dtypes = torch.float32, torch.bfloat16, torch.complex64
+    tensors = [torch.tensor(row, dtype=dtype) for row in rows for dtype in dtypes]
+    assert are_zero([each.cuda() for each in tensors]) == [not each.any() for each in tensors]
