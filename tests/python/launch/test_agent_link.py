@@ -27,15 +27,30 @@ def test_reader_reassembles_split_messages():
     assert got[1]["data"] == "a\nb"
 
 
-def test_noise_is_skipped_only_before_the_first_message():
+def test_everything_before_the_first_message_is_skipped():
     reader = MessageReader("hello")
     assert reader.feed(b"Welcome\n[1, 2]\n{}\nnull\n\xff\n" + encode("heartbeat")) == []
-    assert len(reader.feed(encode("hello"))) == 1
-    with pytest.raises(ProtocolError, match="'Welcome' instead of a message"):
-        reader.feed(b"Welcome\n")
+    assert reader.feed(encode("hello")) == [{"kind": "hello"}]
 
 
-@pytest.mark.parametrize("line", [b"{}", b"[]", b'{"kind": 3}', b"[" * 9999, b"\xff", b""])
+@pytest.mark.parametrize(
+    "noise",
+    [b"\033[32mWelcome\n\033[0m", b"\xff{", b"\r\n\n", b"Welcome\n" * 10_000, b"." * (5 << 20)],
+    ids=["no final newline", "binary", "empty lines", "many lines", "long line"],
+)
+@pytest.mark.parametrize("split", [0, 5, 16])
+def test_login_output_before_and_between_messages_is_skipped(noise, split):
+    reader = MessageReader("hello")
+    for kind in ("hello", "checked"):
+        line = encode(kind)
+        assert reader.feed(noise + line[:split]) + reader.feed(line[split:]) == [{"kind": kind}]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [b"{}", b'{"kind": 3}', b'{"kind": ' + b"[" * 9999, b'{"kind": "\xff', b'{"kiHi\nnd": "done"}'],
+    ids=["no kind", "wrong type", "nested", "truncated", "split by noise"],
+)
 def test_invalid_line_is_rejected(line):
     reader = MessageReader("hello")
     reader.feed(encode("hello"))
@@ -45,7 +60,7 @@ def test_invalid_line_is_rejected(line):
 
 def test_overlong_line_is_rejected():
     with pytest.raises(ProtocolError, match="a line is longer than"):
-        MessageReader("hello").feed(b"x" * (5 << 20))
+        MessageReader("hello").feed(b'{"kind": "hello", "hora": "' + b"x" * (5 << 20))
 
 
 @pytest.fixture

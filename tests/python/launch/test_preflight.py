@@ -24,9 +24,8 @@ FAILURES = {
     "unknown": "unknown: ssh exit 255: ssh: Could not resolve hostname unknown",
     "changed": "changed: ssh exit 255: Host key verification failed. (log in once manually",
     "old": "old: hora 0.0.1 is installed there, but ",
-    "garbles": "garbles: the agent's output is garbled: 'Segmentation fault' instead of a message",
+    "garbles": "garbles: the agent's output is garbled: '{\"kind\": Killed' instead of a message",
     "nonsense": "nonsense: the agent's output is garbled: an invalid message",
-    "endless": "endless: the agent's output is garbled: 'xxxxx",
     "halfway": "halfway: ssh exit 255: Connection to halfway closed by remote host.",
 }
 

@@ -17,7 +17,7 @@ SERVERS_FLAG = "--servers"  # the agent will run parameter servers
 SRUN_FLAG = "--by-srun"  # the agent is a Slurm task
 _HEARTBEAT = "HORA_HEARTBEAT_SECONDS"
 _LINE_LIMIT_BYTES = 4 << 20
-_NOISE_LIMIT_BYTES = 64 << 10
+_MESSAGE_START = b'{"kind": '
 _HEARTBEATS_PER_TIMEOUT = 20.0
 _MAX_HEARTBEAT_INTERVAL_S = 1.5
 
@@ -63,40 +63,48 @@ def encode(kind: str, **fields: Any) -> bytes:
 
 
 class MessageReader:
-    """Splits a stream into messages. Skips noise, such as a login banner, before the first one."""
+    """Splits a stream into messages, and skips the noise before and between them.
+
+    The login shell and its background processes share the agent's stdout. Their output need not end
+    with a newline, so a message may start in the middle of a line.
+    """
 
     def __init__(self, first_kind: str) -> None:
-        self._first_kind = first_kind
+        self._first_start = _MESSAGE_START + json.dumps(first_kind).encode()
         self._has_first = False
         self._pending = b""
-        self._noise_bytes = 0
-        self.noise = b""  # the last skipped line
+        self.noise = b""  # the last line that was skipped before the first message
 
     def feed(self, data: bytes) -> list[dict[str, Any]]:
         """Returns the messages that ``data`` completes. Raises ProtocolError."""
         *lines, self._pending = (self._pending + data).split(b"\n")
+        messages = [message for line in lines if (message := self._parse(line)) is not None]
+        if len(self._pending) > _LINE_LIMIT_BYTES:
+            start = self._find_start(self._pending)
+            self._pending = self._pending[start if start >= 0 else -len(self._first_start) :]
         if len(self._pending) > _LINE_LIMIT_BYTES:
             raise ProtocolError(f"a line is longer than {_LINE_LIMIT_BYTES} bytes")
-        return [message for line in lines if (message := self._parse(line)) is not None]
+        return messages
+
+    def _find_start(self, line: bytes) -> int:
+        return line.find(_MESSAGE_START if self._has_first else self._first_start)
 
     def _parse(self, line: bytes) -> dict[str, Any] | None:
+        start = self._find_start(line)
+        if start < 0 and not self._has_first:
+            self.noise = line or self.noise
+            return None
+        if start < 0 and not line.endswith(b"}"):  # otherwise, noise may have split a message
+            return None
         try:
-            message = json.loads(line)
+            message = json.loads(line[max(start, 0) :])
             kind = message["kind"]
-        except (ValueError, TypeError, KeyError, RecursionError):
-            message = kind = None
-        if self._has_first:
-            if not isinstance(kind, str):
-                raise ProtocolError(f"{_excerpt(line)} instead of a message")
-            return dict(message)
-        if kind == self._first_kind:
-            self._has_first = True
-            return dict(message)
-        self._noise_bytes += len(line)
-        self.noise = line or self.noise
-        if self._noise_bytes > _NOISE_LIMIT_BYTES:
-            raise ProtocolError(f"{_excerpt(line)} and more instead of a message")
-        return None
+        except (ValueError, KeyError, RecursionError):
+            kind = None
+        if not isinstance(kind, str):
+            raise ProtocolError(f"{_excerpt(line)} instead of a message")
+        self._has_first = True
+        return dict(message)
 
 
 def _excerpt(line: bytes) -> str:

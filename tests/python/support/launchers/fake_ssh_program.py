@@ -43,17 +43,14 @@ if host == "old":
     sys.stdin.read()
 if host == "garbles":
     print(json.dumps(hello), flush=True)
-    print("Segmentation fault", flush=True)
+    print('{"kind": Killed', flush=True)
     sys.stdin.read()
 if host == "nonsense":
     print(json.dumps(hello), flush=True)
     print('{"kind": "output", "slot": 77, "fd": "x", "data": 3}', flush=True)
     sys.stdin.read()
-if host == "endless":
-    print("x" * 100_000, flush=True)
-    sys.stdin.read()
 if host == "noisy":
-    print("Welcome!\n{}\n", flush=True)
+    print("\033[32mWelcome!\n{}\n" * 10_000, end="\033[0m", flush=True)
 if host == "halfway":
     print(json.dumps(hello), flush=True)
     sys.stdin.readline()
