@@ -89,6 +89,7 @@ NAMES = {
         "torch._TorchCompileInductorWrapper()": "config",
         "torch._dynamo.config": "cache_size_limit",
         "torch._dynamo.exc": "RestartAnalysis TensorifyScalarRestartAnalysis",
+        "torch._dynamo.symbolic_convert": "TensorifyState.clear",
         "torch._functorch.config": "donated_buffer patch",
         "torch._guards": "CompileContext.try_get TracingContext.try_get",
         "torch._guards.CompileContext()": "compile_id",
