@@ -30,6 +30,7 @@ from hora.errors import (
 from hora.membership.detect import detect, is_elastic, session
 from hora.membership.launcher_protocol import PeerUnreachable
 from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
+from hora.membership.mpi_world import check_mpi4py
 from hora.membership.preemption import report_sigterm
 
 try:
@@ -145,6 +146,8 @@ def _join(comm: Iterable[int] | Any) -> None:
         bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
     except ReleasedError:
         sys.exit(0)
+    if bootstrap.rank == 0 and bootstrap.size > 1 and not _is_quiet():
+        check_mpi4py()
     _check_comm(comm, bootstrap.size)
     if not _last_topology:
         _warn_about_unused_resources(bootstrap)
@@ -215,10 +218,13 @@ def _warn_about_unknown_variables() -> None:
             warn(message)
 
 
+def _is_quiet() -> bool:
+    return get_value("HORA_LOG_LEVEL", os.environ) in ("error", "off")
+
+
 def _warn_about_unused_resources(bootstrap: Bootstrap) -> None:
-    is_quiet = get_value("HORA_LOG_LEVEL", os.environ) in ("error", "off")
     # horarun has its own warning, and the drivers of Ray and Spark choose their tasks.
-    if bootstrap.rank > 0 or bootstrap.launcher in ("horarun", "caller") or is_quiet:
+    if bootstrap.rank > 0 or bootstrap.launcher in ("horarun", "caller") or _is_quiet():
         return
     size = bootstrap.size
     hosts = bootstrap.cross_size

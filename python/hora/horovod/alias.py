@@ -24,14 +24,16 @@ _SHIMS = "hora.horovod.shims"
 _INIT = "hora.horovod.torch_shims"
 _TENSORFLOW_SHIMS = "hora.horovod.tensorflow_shims"
 _OPTIMIZER = "hora.horovod.optimizer"
+_OBJECTS = "hora.horovod.objects"
+_TORCH_OBJECTS = "hora.horovod.torch_objects"
 _ELASTIC = "hora.torch.elastic"
 
 # The hora modules in which each module's names are looked up. The first match wins.
 MODULES: Mapping[str, Sequence[str]] = {
-    "horovod.torch": (_INIT, _OPTIMIZER, "hora.torch"),
+    "horovod.torch": (_INIT, _OPTIMIZER, _TORCH_OBJECTS, "hora.torch"),
     "horovod.torch.mpi_ops": (_INIT, "hora.torch"),
     "horovod.torch.compression": ("hora.torch",),
-    "horovod.torch.functions": ("hora.torch",),
+    "horovod.torch.functions": (_TORCH_OBJECTS, "hora.torch"),
     "horovod.torch.optimizer": (_OPTIMIZER, "hora.torch"),
     "horovod.torch.sync_batch_norm": ("hora.torch",),
     "horovod.torch.elastic": (_ELASTIC,),
@@ -44,16 +46,16 @@ MODULES: Mapping[str, Sequence[str]] = {
     "horovod.tensorflow.data.compute_service": ("hora.tensorflow.data.compute_service",),
     "horovod.tensorflow.data.compute_worker": ("hora.tensorflow.data.compute_worker",),
     "horovod.tensorflow.elastic": ("hora.tensorflow.elastic",),
-    "horovod.tensorflow.functions": ("hora.tensorflow",),
+    "horovod.tensorflow.functions": (_TENSORFLOW_SHIMS, "hora.tensorflow"),
     "horovod.tensorflow.sync_batch_norm": ("hora.tensorflow",),
     "horovod.tensorflow.util": (_TENSORFLOW_SHIMS,),
-    "horovod.tensorflow.keras": (_INIT, "hora.tensorflow.keras"),
+    "horovod.tensorflow.keras": (_INIT, _OBJECTS, "hora.tensorflow.keras"),
     "horovod.tensorflow.keras.callbacks": (
         "hora.horovod.tf_keras_callbacks",
         "hora.tensorflow.keras.callbacks",
     ),
     "horovod.tensorflow.keras.elastic": ("hora.tensorflow.keras.elastic",),
-    "horovod.keras": (_INIT, "hora.horovod.keras_shims", "hora.keras"),
+    "horovod.keras": (_INIT, _OBJECTS, "hora.horovod.keras_shims", "hora.keras"),
     "horovod.keras.callbacks": ("hora.horovod.keras_callbacks", "hora.keras.callbacks"),
     "horovod.keras.elastic": ("hora.keras.elastic",),
     "horovod.ray": ("hora.ray",),
@@ -72,6 +74,7 @@ MODULES: Mapping[str, Sequence[str]] = {
     "horovod.runner.common": (_SHIMS,),
     "horovod.runner.common.util": (_SHIMS,),
     "horovod.runner.common.util.env": (_SHIMS,),
+    "horovod.runner.launch": ("hora.horovod.launch",),
     "horovod.runner.util": (_SHIMS,),
     "horovod.runner.util.threads": (_SHIMS,),
     "horovod.common": (_SHIMS,),

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from hora.launch.options.horovod_variables import python_path_with_alias
 from support.jobs.fork_server import forked_python
 
 pytest.importorskip("torch")
@@ -188,3 +189,57 @@ def test_horovod_run(folder: Path) -> None:
 def test_every_rank_writes_a_timeline_from_the_start(trained: tuple[Path, str]) -> None:
     for name in ("trace.json", "trace.rank1.json"):
         assert "conv1.weight" in (trained[0] / name).read_text()
+
+
+OBJECTS = """
+from collections import Counter
+import hora.torch, torch
+import horovod.torch as hvd
+from hora.horovod.objects import allgather_object as of_keras
+
+hvd.init()
+for gather in (hvd.allgather_object, hvd.functions.allgather_object, of_keras):
+    for allow_pickle in (True, False):
+        own = [[hvd.rank()]]
+        gathered = gather(obj=own, allow_pickle=allow_pickle)
+        own[0].clear()
+        assert gathered == [[[0]], [[1]]], gathered
+assert hora.torch.allgather_object(own)[hvd.rank()] is own
+
+seen = Counter()
+for step in (1, 2, 3):
+    seen["samples"] += 1
+    total, other = hvd.allgather_object(seen)
+    total.update(other)
+    assert total["samples"] == 2 * step
+
+class Result:
+    def epoch(self):
+        return epoch
+
+epoch = 0
+result = Result()
+result.loss = torch.ones(1, requires_grad=True) * 2
+result.keys = seen.keys()
+copy = hvd.allgather_object(result)[hvd.rank()]
+epoch = 1
+result.loss.zero_()
+assert (type(copy), copy.loss.item(), list(copy.keys)) == (Result, 2, ["samples"])
+assert result.epoch() == 1
+"""
+
+
+def test_allgather_object_copies_the_own_object_only_under_horovods_name(folder: Path) -> None:
+    (folder / "own.py").write_text(OBJECTS)
+    done = run("hora.launch", "--horovod", "-np", "2", "own.py", cwd=folder, python=forked_python())
+    assert done.returncode == 0, done.stderr
+
+
+def test_launch_module_is_horovodrun(folder: Path) -> None:
+    module = "horovod.runner.launch"
+    path = python_path_with_alias(os.environ)
+    done = run(module, "-np", "2", "printenv", "HOROVOD_RANK", cwd=folder, PYTHONPATH=path)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert sorted(done.stdout.splitlines()) == ["[0] 0", "[1] 1"]
+    failed = run("hora.horovod", "-m", module, "-np", "1", "sh", "-c", "exit 3", cwd=folder)
+    assert failed.returncode == 3, failed.stderr
