@@ -123,7 +123,8 @@ bool CanDefer(const c10::OperatorHandle& op, c10::ArrayRef<IValue> arguments) {
   for (const IValue& argument : arguments) {
     MapTensors(argument, [&](const at::Tensor& tensor) {
       const bool is_mask = op.schema().name() == "aten::index" && tensor.dtype() == at::kBool;
-      can_defer &= !tensor.is_sparse() && !is_mask;
+      const bool is_sparse = tensor.is_sparse() || op.schema().name() == "aten::_to_sparse";
+      can_defer &= !is_sparse && !is_mask;
       return tensor;
     });
   }
