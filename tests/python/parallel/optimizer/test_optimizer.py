@@ -287,6 +287,8 @@ def test_further_pass_through_a_reduction_in_place_raises(hvd):
     weight = nn.Parameter(torch.zeros(4))
     sgd = torch.optim.SGD([weight], lr=1)
     optimizer = hvd.DistributedOptimizer(sgd, overlap=True, gradient_as_bucket_view=True)
+    if weight.is_cuda:
+        optimizer.step()  # forms the buckets
     (weight.sum() * hvd.rank()).backward()
     wait_until(lambda: weight.grad[-1].item() == (hvd.size() - 1) / 2, "the reduced gradient")
     if hvd.rank() == 1:

@@ -317,6 +317,13 @@ def test_sharpness_aware_minimization_matches_one_process(hvd, with_closure):
 # --- errors that name the cause ---
 
 
+def form_gpu_buckets(optimizer):
+    """Takes the first step on a GPU, whose hooks send nothing before that."""
+    if optimizer.param_groups[0]["params"][0].is_cuda:
+        optimizer.step()
+        optimizer.zero_grad()
+
+
 def test_error_names_a_second_optimizer_that_sums(hvd):
     model = network()
     first, second = (wrapped(hvd, model, op=hvd.Sum) for _ in range(2))
@@ -329,6 +336,7 @@ def test_error_names_a_second_optimizer_that_sums(hvd):
 def test_error_names_reentrant_checkpointing(hvd):
     layer = nn.Linear(4, 4)
     optimizer = wrapped(hvd, layer, overlap=True, gradient_as_bucket_view=True)
+    form_gpu_buckets(optimizer)
     inputs = torch.ones(2, 4, requires_grad=True)
     hidden = checkpoint(layer, inputs, use_reentrant=True)
     with pytest.raises(UsageError, match="pass use_reentrant=False"):
@@ -340,6 +348,7 @@ def test_error_names_reentrant_checkpointing(hvd):
 def test_error_names_a_hook_registered_late(hvd):
     model = network()
     optimizer = wrapped(hvd, model, overlap=True, gradient_as_bucket_view=True)
+    form_gpu_buckets(optimizer)
 
     def halve(parameter):
         parameter.grad.mul_(0.5)
@@ -358,6 +367,7 @@ def test_message_names_ddp(hvd, tmp_path, is_in_place):
     try:
         model = nn.parallel.DistributedDataParallel(network())
         optimizer = wrapped(hvd, model, overlap=is_in_place, gradient_as_bucket_view=is_in_place)
+        form_gpu_buckets(optimizer)
         loss_of(model, hvd).backward()
         cause = "the model is in DistributedDataParallel"
         with pytest.raises(UsageError, match=cause) if is_in_place else pytest.warns(match=cause):
