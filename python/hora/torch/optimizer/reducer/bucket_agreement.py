@@ -93,7 +93,7 @@ class BucketAgreement:
         (high, low), are_present, are_complete = self._maxima(
             "buckets()",
             [digest, -digest],
-            [each == rank for each in range(self._process_set.size())],
+            [each == rank for each in range(len(self._process_set.ranks))],
             [self._is_complete(bucket) for bucket in parameters.buckets],
         )
         for bucket, is_complete in zip(parameters.buckets, are_complete, strict=True):
