@@ -44,6 +44,7 @@ def test_buckets_fit_the_model(report, model, variant):
     assert hora["bytes"] == ddp["bytes"] == 4 * TRAINABLE_ELEMENTS[model]
     assert hora["nccl_calls"] <= ddp["nccl_calls"]
     # DDP's first bucket is smaller, which moves the boundary of its last one.
-    assert hora["early_bytes"] >= max(CAP_BYTES, 0.8 * ddp["early_bytes"])
+    for figure in ("bytes_before_last_ten", "bytes_before_last"):
+        assert hora[figure] >= max(CAP_BYTES, 0.8 * ddp[figure])
     # The fusion buffer holds one bucket.
     assert CAP_BYTES <= hora["additional_bytes"] <= min(2 * CAP_BYTES, ddp["additional_bytes"])

@@ -28,11 +28,11 @@ def bytes_outside_pytorch() -> int:
 
 def measure(model: Model, step: Callable[[], None], warmup_steps: int) -> dict[str, int]:
     """Returns the figures of the step that follows the warmup. All gradients are float32."""
-    early_counts = []
+    sent_bytes = []
 
-    def before_last_gradient(_gradient: torch.Tensor) -> None:
+    def record_sent_bytes(_gradient: torch.Tensor) -> None:
         wait_until(lambda: not hvd.debug_state()["pending"], "the submitted operations")
-        early_counts.extend(cuda_simulator.allreduce_counts()[first:])
+        sent_bytes.append(4 * sum(cuda_simulator.allreduce_counts()[first:]))
 
     outside = bytes_outside_pytorch()
     for _ in range(warmup_steps):
@@ -41,7 +41,8 @@ def measure(model: Model, step: Callable[[], None], warmup_steps: int) -> dict[s
     torch.cuda.synchronize()
     torch.cuda.reset_peak_memory_stats()
     first = len(cuda_simulator.allreduce_counts())
-    with model.trainable[0].register_hook(before_last_gradient):
+    last, tenth_last = model.trainable[0], model.trainable[9]
+    with last.register_hook(record_sent_bytes), tenth_last.register_hook(record_sent_bytes):
         step()
     torch.cuda.synchronize()
     model.zero_grad()
@@ -51,7 +52,8 @@ def measure(model: Model, step: Callable[[], None], warmup_steps: int) -> dict[s
     return {
         "nccl_calls": len(counts),
         "bytes": 4 * sum(counts),
-        "early_bytes": 4 * sum(early_counts),
+        "bytes_before_last_ten": sent_bytes[0],
+        "bytes_before_last": sent_bytes[1],
         "additional_bytes": peak - needed,
     }
 
