@@ -100,7 +100,8 @@ def run(  # noqa: PLR0917 - Horovod's order
 
     ``func`` must call ``hora.torch.init()`` itself. The results are in rank order, and the ranks'
     output is shown as by ``horarun``. The call blocks until all ranks have exited; Ctrl-C ends
-    them.
+    them. In the ranks, ``multiprocessing`` forks by default on every Python, so that the workers of
+    a ``DataLoader`` can use the classes of a notebook.
 
     ``np`` is an alias of ``num_proc``, ``executable`` is the ranks' Python, and ``horovod`` makes
     ``import horovod.torch`` load hora in the ranks. Every other argument is the horarun flag of the

@@ -45,6 +45,7 @@ def call(folder: Path, rank: int) -> None:
         # The caller's sys.path takes priority, unless the rank runs a different interpreter.
         first = search_path if python == sys.executable else []
         sys.path[:] = dict.fromkeys([*first, *sys.path, *search_path])
+        _fork_workers_by_default()
         func, args, kwargs = pickle.loads(pickled_call)
         value = _pickled(func(*args, **kwargs))
     except BaseException as error:
@@ -52,6 +53,19 @@ def call(folder: Path, rank: int) -> None:
             _write_outcome(folder, rank, _failure_outcome(error, _last_rank(rank)))
         raise
     _write_outcome(folder, rank, {"value": value, "rank": _last_rank(rank)})
+
+
+def _fork_workers_by_default() -> None:
+    """Makes "fork" the default start method of ``multiprocessing``, as before Python 3.14.
+
+    The classes of the caller's notebook or script exist only in this process's memory, so a worker
+    that starts in another way cannot import them. ``set_start_method`` is not used, because the
+    function's own call of it would then raise.
+    """
+    if sys.version_info >= (3, 14):
+        from multiprocessing import context, get_context
+
+        context._default_context._default_context = get_context("fork")
 
 
 def _last_rank(slot: int) -> int:

@@ -34,6 +34,29 @@ def test_results_are_in_rank_order():
     assert hora.run(rank_and, ("a",), {"times": 2}, np=3) == [(0, "aa"), (1, "aa"), (2, "aa")]
 
 
+NOTEBOOK = """
+import multiprocessing, sys, hora
+
+class Dataset:
+    def read(self):
+        sys.exit(7)
+
+def start_worker():
+    assert multiprocessing.get_start_method(allow_none=True) is None  # it can still be set
+    worker = multiprocessing.Process(target=Dataset().read)
+    worker.start()
+    worker.join()
+    return worker.exitcode
+
+assert hora.run(start_worker) == [7]
+"""
+
+
+@pytest.mark.torch_version  # CI repeats these tests on the newest Python
+def test_class_of_a_notebook_reaches_the_workers_of_a_rank():
+    subprocess.run([sys.executable, "-c", NOTEBOOK], check=True, timeout=DEADLINE_S)
+
+
 def test_ranks_on_other_hosts_get_the_function_and_return_results(ssh):
     text = "a" * 3_000_000  # several chunks
 

@@ -84,7 +84,10 @@ def test_batches_use_the_default_device_of_the_caller(hvd, monkeypatch):
 
 
 def test_read_ahead_sets_the_prefetch_factor_of_workers(hvd):
-    loader = hvd.DistributedDataLoader(RangeDataset(), 5, num_workers=1, read_ahead=3)
+    # The other start methods cannot pickle the dataset's event.
+    loader = hvd.DistributedDataLoader(
+        RangeDataset(), 5, num_workers=1, read_ahead=3, multiprocessing_context="fork"
+    )
     assert loader.prefetch_factor == 3
     assert sorted(torch.cat(list(loader)).tolist()) == list(range(20))
     assert loader.dataset.readers == set()
