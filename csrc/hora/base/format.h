@@ -1,9 +1,11 @@
 // String formatting with fmt, and construction of a Status from a format string.
-//
-// Includes only fmt/core.h; fmt/format.h would make every file recompile what format.cc defines.
 #pragma once
 
 #include <fmt/core.h>
+// Before fmt 11, core.h declares fmt::format, and compiles much faster than format.h.
+#if FMT_VERSION >= 110000
+#include <fmt/format.h>
+#endif
 
 #include <iterator>
 #include <string>

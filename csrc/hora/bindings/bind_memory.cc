@@ -34,7 +34,7 @@ bool SumInPlace(const py::sequence& tensors, double scale) {
   TensorView first;
   if (!ReadTensor(tensors[0], first) || first.device.type != DeviceType::kCpu) return false;
   std::vector<std::byte*> buffers;
-  for (const py::handle tensor : tensors) {
+  for (const auto& tensor : tensors) {
     TensorView view;
     if (!ReadTensor(tensor, view) || view.device != first.device || view.dtype != first.dtype ||
         view.shape != first.shape) {

@@ -74,6 +74,8 @@ class Pair final : public transport::Pair {
   const transport::Address& address() const override { Unsupported(); }
   void connect(const std::vector<char>&) override { Unsupported(); }
   void close() override {}
+  // Only newer versions of Gloo declare this method, and their version macros are the same.
+  bool isConnected() { return true; }  // NOLINT(modernize-use-override)
   void setSync(bool, bool) override { Unsupported(); }
   std::unique_ptr<transport::Buffer> createSendBuffer(int, void*, size_t) override {
     Unsupported();
