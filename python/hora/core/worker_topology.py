@@ -8,7 +8,6 @@ group forms, and it sees the new topology after the rank has joined another grou
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import mmap
 import os
 import re
@@ -19,11 +18,11 @@ from multiprocessing import current_process, parent_process
 from typing import NamedTuple
 
 from hora import _core
+from hora._internal.memfd import memfd_create
 from hora.errors import HoraError
 from hora.membership.launchers import horarun
 
 _MEMFD_NAME = "hora-place"
-_MFD_CLOEXEC = 1
 _LAYOUT = struct.Struct("6i")  # The topology; all zeros while the rank is in no group.
 # Matches the command line of a worker of multiprocessing, multiprocess or joblib.
 _WORKER_COMMAND = re.compile(r"from multiprocess(ing)?\.|([\w.]+\.)?loky\.backend\.")
@@ -88,9 +87,9 @@ def _parent_topology() -> _core.Topology | None:
 
 
 def _new_memory() -> mmap.mmap:
-    # Not every Python build has os.memfd_create.
-    file = ctypes.CDLL(None).memfd_create(_MEMFD_NAME.encode(), _MFD_CLOEXEC)
-    if file < 0:  # A sandbox forbids memfd_create. Only forked workers will see the topology.
+    try:
+        file = memfd_create(_MEMFD_NAME)
+    except OSError:  # A sandbox forbids memfd_create. Only forked workers will see the topology.
         return mmap.mmap(-1, _LAYOUT.size)
     try:
         os.ftruncate(file, _LAYOUT.size)

@@ -6,6 +6,8 @@ import contextlib
 import functools
 import os
 
+from hora._internal.memfd import memfd_create
+
 
 def marker_name(pid: int) -> str:
     """Returns the name of the in-memory file. It has the pid, because children inherit it."""
@@ -20,4 +22,4 @@ def mark_as_joined() -> None:
 @functools.cache
 def _open_marker(pid: int) -> None:
     with contextlib.suppress(OSError):
-        os.memfd_create(marker_name(pid))
+        memfd_create(marker_name(pid))

@@ -6,6 +6,7 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from hora._internal.memfd import memfd_create
 from hora.membership import native
 
 VARIABLE = "HORA_SECRET_FILE"
@@ -31,7 +32,7 @@ def read_secret(path: Path) -> Secret:
 
 def write_secret_to_memfd(key: str) -> str:
     """Returns the path of an in-memory file with ``key``, readable until this process exits."""
-    descriptor = os.memfd_create("hora-secret")
+    descriptor = memfd_create("hora-secret")
     os.fchmod(descriptor, 0o600)
     os.write(descriptor, key.encode())
     return f"/proc/{os.getpid()}/fd/{descriptor}"

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import pidfd
 from support.jobs.launched import DEADLINE_S, environment, launcher_processes, wait_until_gone
 from support.jobs.waiting import wait_until
 
@@ -98,13 +99,13 @@ def test_hint_about_a_signal_follows_the_tracebacks(launch, fifo_folder, name, h
 
 
 def test_other_ranks_get_the_grace_period_to_print_their_errors(launch, tmp_path):
-    code = """
+    code = f"""{Path(pidfd.__file__).read_text()}
 import os, select, sys
 if os.environ["RANK"] == "1":
     open("pid", "w").write(str(os.getpid()))
     open("go").read()
     sys.exit(3)
-pidfd = os.pidfd_open(int(open("pid").read()))
+pidfd = pidfd_open(int(open("pid").read()))
 open("go", "w").close()
 select.select([pidfd], [], [])
 sys.stderr.write("my own error")

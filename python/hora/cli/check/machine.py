@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from hora._internal.kernel_files import read_kernel_file, read_numbers
+from hora._internal.memfd import memfd_create
 from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags, mebibytes
 from hora.errors import HoraError
@@ -125,7 +126,7 @@ def _check_memfd() -> Finding:
     key = "memfd"
     part = "shared memory"
     try:
-        fd = os.memfd_create("hora-check", os.MFD_CLOEXEC)
+        fd = memfd_create("hora-check")
         try:
             os.posix_fallocate(fd, 0, _PROBE_BYTES)
         finally:

@@ -12,6 +12,7 @@ import struct
 import weakref
 from typing import NamedTuple
 
+from hora._internal.memfd import memfd_create
 from hora.core import plain_data
 
 Counters = dict[str, dict[int, int]]  # a result of dump_sequence_counters
@@ -53,7 +54,7 @@ class StageLog:
     """
 
     def __init__(self, fd: int | None = None) -> None:
-        self._fd = os.memfd_create("hora-stages") if fd is None else fd
+        self._fd = memfd_create("hora-stages") if fd is None else fd
         weakref.finalize(self, os.close, self._fd).atexit = False
         self.last_call: Call | None = None
         self.records: dict[int, Record] = {}

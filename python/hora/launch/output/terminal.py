@@ -16,6 +16,8 @@ import selectors
 import shutil
 from collections.abc import Callable, Sequence
 
+from hora._internal.memfd import memfd_create
+
 STDOUT = 1
 STDERR = 2
 _ERASE_LINE = b"\r\x1b[K"
@@ -145,7 +147,7 @@ class Terminal:
         """Releases stdout and stderr, and keeps all further output in memory."""
         self._live = b""
         for fd in (STDOUT, STDERR):
-            memory = os.memfd_create("hora-output")
+            memory = memfd_create("hora-output")
             self._replace(fd, memory, b"")
             os.close(memory)
 

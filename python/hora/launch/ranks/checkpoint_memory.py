@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping, Sequence
 
+from hora._internal.memfd import memfd_create
 from hora.membership.detect import MEMORY, STAGE_LOG
 
 MemoryFds = Mapping[str, Sequence[int]]  # descriptors, by the variable that lists them
@@ -26,11 +27,11 @@ class CheckpointMemory:
             self._add(rank)
         # Two files hold frozen parameters, and two more the other tensors that ranks share.
         # A host with one rank needs all four too, because it may gain slots.
-        self._shared = [os.memfd_create("hora-copy") for _ in range(4)]
+        self._shared = [memfd_create("hora-copy") for _ in range(4)]
 
     def _add(self, rank: int) -> None:
-        self._own[rank] = os.memfd_create("hora-snapshot")
-        self._stages[rank] = os.memfd_create("hora-stages")
+        self._own[rank] = memfd_create("hora-snapshot")
+        self._stages[rank] = memfd_create("hora-stages")
 
     def fds_for(self, rank: int) -> MemoryFds:
         """Returns the descriptors of the rank's own and shared commits, and of its stage log."""

@@ -8,6 +8,7 @@ import time
 
 import mark
 from hora.elastic import run
+from support.jobs.pidfd import pidfd_open
 
 
 class State:
@@ -35,7 +36,7 @@ def train(state):
     while os.environ["HORA_SPARES"] != "0" and not spares():
         time.sleep(0.01)
     if "spare" in sys.argv:
-        ends = os.pidfd_open(spares()[0])
+        ends = pidfd_open(spares()[0])
         os.kill(spares()[0], signal.SIGKILL)
         select.select([ends], [], [])
     os.killpg(0, signal.SIGKILL)

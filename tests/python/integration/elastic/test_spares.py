@@ -24,6 +24,7 @@ FOLDER = Path(__file__).parent
 KILLED = f"""
 import sys
 sys.path += [{str(Path(hora.__file__).parents[1])!r}, "@folder"]
+sys.path.append({str(Path(__file__).parents[2])!r})
 was_ready = "mark" in sys.modules
 {BARE}
 {Path(__file__).with_name("replaced_rank_program.py").read_text()}

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import hora
 
+from support.jobs.pidfd import pidfd_open
+
 DEADLINE_S = 20.0
 PACKAGE_ROOT = Path(hora.__file__).parents[1]
 
@@ -74,7 +76,7 @@ def wait_until_gone(pids: list[int]) -> None:
     deadline = time.monotonic() + DEADLINE_S
     for pid in pids:
         try:
-            watch = os.pidfd_open(pid)
+            watch = pidfd_open(pid)
         except ProcessLookupError:
             continue
         try:

@@ -11,6 +11,7 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from hora._internal.memfd import memfd_create
 
 from support.jobs.waiting import wait_until
 from support.network.many_hosts_ranks import allreduce_buckets, check, values
@@ -21,7 +22,7 @@ def set_variables(variables: dict[str, str]) -> None:
 
 
 def capture_log() -> None:
-    os.dup2(os.memfd_create("log"), 2)
+    os.dup2(memfd_create("log"), 2)
 
 
 def read_log() -> str:

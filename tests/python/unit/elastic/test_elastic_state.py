@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
+from hora._internal.memfd import memfd_create
 from hora.errors import HoraError, UsageError
 
 torch = pytest.importorskip("torch")
@@ -14,7 +15,7 @@ from hora.torch.elastic.storage.snapshot import Snapshot  # noqa: E402
 
 
 def test_snapshot_holds_the_last_state_as_sizes_vary():
-    memory = os.memfd_create("test")
+    memory = memfd_create("test")
     snapshot = Snapshot(os.dup(memory))
     assert snapshot.number == 0
     for number, size in enumerate((3, 5000, 0, 100_000, 7, 100_000, 1), start=1):

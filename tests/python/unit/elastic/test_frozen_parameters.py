@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import copy
 import gc
-import os
 from pathlib import Path
 
 import pytest
+from hora._internal.memfd import memfd_create
 
 torch = pytest.importorskip("torch")
 
@@ -61,7 +61,7 @@ def test_previous_commit_survives_a_new_copy_of_the_frozen_parameters(state):
 @pytest.mark.parametrize("launcher_files", [0, 5])
 def test_deleted_state_closes_its_memory_files(hvd, monkeypatch, is_frozen, launcher_files):
     def open_files():
-        return [os.memfd_create("test") for _ in range(launcher_files)]
+        return [memfd_create("test") for _ in range(launcher_files)]
 
     def count_files():
         gc.collect()

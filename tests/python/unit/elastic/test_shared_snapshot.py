@@ -6,6 +6,7 @@ import os
 from unittest.mock import Mock
 
 import pytest
+from hora._internal.memfd import memfd_create
 
 torch = pytest.importorskip("torch")
 
@@ -20,7 +21,7 @@ from hora.torch.elastic.storage.shared_snapshot import (  # noqa: E402
 @pytest.fixture
 def open_snapshot():
     """Returns a function that opens the same memory as one more rank."""
-    memory = [os.memfd_create("test") for _ in range(2)]
+    memory = [memfd_create("test") for _ in range(2)]
     yield lambda: SharedSnapshot([os.dup(one) for one in memory])
     for one in memory:
         os.close(one)

@@ -9,6 +9,7 @@ import weakref
 
 import numpy
 import pytest
+from hora._internal.memfd import memfd_create
 from hora.errors import UsageError
 from hora.frameworks.stages.log import Call, Record, StageLog
 from hora.frameworks.stages.plan import Report, Skip, plan_catch_up
@@ -23,7 +24,7 @@ def record_of(rank, result_error="", state_error=""):
 
 
 def test_log_survives_its_process_and_an_interrupted_write():
-    memory = os.memfd_create("test")
+    memory = memfd_create("test")
     log = StageLog(os.dup(memory))
     log.append(Call(0, "f()", {}, 0, 0))
     log.append(record_of(0), b"r", b"st")

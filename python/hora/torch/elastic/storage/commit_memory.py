@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Collection, Sequence
 from typing import Any
 
 from hora import runtime
+from hora._internal.memfd import memfd_create
 from hora.torch.elastic.storage.frozen_parameters import Unchanged, split_unchanged
 from hora.torch.elastic.storage.resume_plan import Commit
 from hora.torch.elastic.storage.shared_snapshot import SharedSnapshot, StateKey, extract_tensors
@@ -36,7 +36,7 @@ class CommitMemory(Snapshot):
 
     @functools.cached_property
     def _frozen(self) -> SharedSnapshot:
-        return SharedSnapshot([os.memfd_create("hora-frozen") for _ in range(2)])
+        return SharedSnapshot([memfd_create("hora-frozen") for _ in range(2)])
 
     def store(
         self,

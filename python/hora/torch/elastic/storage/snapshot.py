@@ -6,10 +6,10 @@ of a killed process finds that process's last commit.
 
 from __future__ import annotations
 
-import os
 import struct
 from typing import Any
 
+from hora._internal.memfd import memfd_create
 from hora.torch.elastic.storage.mapped_memory import MappedMemory, aligned, copy_nontemporal
 from hora.torch.serialization import TensorSpec, decode, encode, fill
 
@@ -31,7 +31,7 @@ class Snapshot:
     """
 
     def __init__(self, fd: int | None = None) -> None:
-        fd = os.memfd_create("hora-snapshot") if fd is None else fd
+        fd = memfd_create("hora-snapshot") if fd is None else fd
         self._memory = MappedMemory(fd, _HEADER)
 
     @property
