@@ -14,7 +14,7 @@ option(HORA_SELF_CONTAINED "Link OpenSSL and libstdc++ statically into the exten
 option(HORA_BUILD_TESTS "Build the C++ tests" "${PROJECT_IS_TOP_LEVEL}")
 option(HORA_BUILD_BENCHMARKS "Build the micro-benchmarks" OFF)
 option(HORA_BUILD_FUZZERS "Build the libFuzzer targets (clang only)" OFF)
-option(HORA_WERROR "Treat warnings as errors" OFF)
+option(HORA_WERROR "Treat warnings, and a plugin that does not compile, as errors" OFF)
 option(HORA_CLANG_TIDY "Run clang-tidy on every source that is compiled" OFF)
 option(HORA_FORCE_FETCH "Fetch every dependency even when the system has it" OFF)
 set(HORA_SANITIZE "" CACHE STRING "Sanitizers, e.g. address,undefined or thread")

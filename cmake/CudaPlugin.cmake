@@ -2,12 +2,12 @@
 # CUDA runtime statically and needs only a driver. Include this file at file scope, because
 # enable_language() cannot be called in a function.
 #
-# Without a CUDA Toolkit, build_backend.py makes pip install nvcc for the build.
+# Without a usable CUDA Toolkit, build_backend.py makes pip install nvcc for the build.
 #
 #   HORA_CUDA                AUTO (build if nvcc is found), REQUIRED (fail otherwise), OFF
 #   HORA_CUDA_ARCHITECTURES  GPUs that kernels are compiled for; by default all from 7.0 on
 include_guard(GLOBAL)
-include(LeftOut)
+include(OptionalParts)
 
 set(HORA_CUDA AUTO CACHE STRING "Build the CUDA plugin: AUTO (if nvcc is found), REQUIRED, OFF")
 set_property(CACHE HORA_CUDA PROPERTY STRINGS AUTO REQUIRED OFF)
@@ -29,7 +29,8 @@ elseif(HORA_SANITIZE)
   set(HORA_CUDA_SKIP_REASON "sanitizer builds do not support CUDA")
 else()
   if(Python_EXECUTABLE AND NOT HORA_NVCC)
-    execute_process(COMMAND "${Python_EXECUTABLE}" "${CMAKE_CURRENT_LIST_DIR}/build_backend.py"
+    execute_process(COMMAND "${CMAKE_COMMAND}" -E env "CXX=${CMAKE_CXX_COMPILER}"
+                            "${Python_EXECUTABLE}" "${CMAKE_CURRENT_LIST_DIR}/build_backend.py"
                     OUTPUT_VARIABLE nvcc_from_pypi)
     if(nvcc_from_pypi)
       set(HORA_NVCC "${nvcc_from_pypi}" CACHE FILEPATH "" FORCE)
@@ -58,14 +59,16 @@ if(NOT HORA_CUDA_SKIP_REASON)
     set(ENV{LIBRARY_PATH} "${library_path}") # CMake's compiler check records it for the build
   endif()
   set(CMAKE_CUDA_ARCHITECTURES 90) # only for CMake's compiler checks
-  # enable_language() ends the build if nvcc rejects the host compiler, as it does a newer gcc.
+  # enable_language() ends the build if nvcc does not work with the host's compiler or C library.
   separate_arguments(cuda_flags UNIX_COMMAND "$ENV{CUDAFLAGS} ${CMAKE_CUDA_FLAGS}")
   if(NOT "$ENV{CUDAHOSTCXX}" STREQUAL "") # CMake prefers this variable too
     set(CMAKE_CUDA_HOST_COMPILER "$ENV{CUDAHOSTCXX}")
   endif()
+  set(probe "${PROJECT_BINARY_DIR}/nvcc_probe")
+  file(WRITE "${probe}.cu" "int main() {}\n")
   execute_process(COMMAND "${CMAKE_CUDA_COMPILER}" -ccbin "${CMAKE_CUDA_HOST_COMPILER}"
-                          ${cuda_flags} -E -x cu /dev/null
-                  RESULT_VARIABLE nvcc_status OUTPUT_QUIET)
+                          ${cuda_flags} "${probe}.cu" -o "${probe}"
+                  RESULT_VARIABLE nvcc_status OUTPUT_VARIABLE nvcc_output ERROR_VARIABLE nvcc_output)
   if(nvcc_status EQUAL 0)
     enable_language(CUDA)
     if(CMAKE_CUDA_COMPILER_VERSION VERSION_LESS 12.8)
@@ -77,6 +80,9 @@ if(NOT HORA_CUDA_SKIP_REASON)
     endif()
   else()
     set(HORA_CUDA_SKIP_REASON "${CMAKE_CUDA_COMPILER} does not work with ${CMAKE_CUDA_HOST_COMPILER}")
+    if(nvcc_output MATCHES "[^\n]*(error|fatal|ld) *:[^\n]*")
+      string(APPEND HORA_CUDA_SKIP_REASON ": ${CMAKE_MATCH_0}")
+    endif()
   endif()
 endif()
 
@@ -107,15 +113,12 @@ function(hora_supported_cuda_architectures result)
 endfunction()
 
 function(hora_cuda_plugin)
+  string(COMPARE EQUAL "${HORA_CUDA}" REQUIRED is_required)
   if(HORA_CUDA_SKIP_REASON)
-    if(HORA_CUDA STREQUAL "REQUIRED" AND NOT HORA_CUDA_SKIP_REASON MATCHES "^HORA_PLUGINS")
+    if(is_required AND NOT HORA_CUDA_SKIP_REASON MATCHES "^HORA_PLUGINS")
       message(FATAL_ERROR "HORA_CUDA is REQUIRED, but: ${HORA_CUDA_SKIP_REASON}")
     endif()
-    hora_leave_out("the CUDA plugin is not built: ${HORA_CUDA_SKIP_REASON}")
-    # pip hides the output of the build, so the first GPU call reports the reason from this file.
-    set(reason_file "${PROJECT_BINARY_DIR}/hora_cuda_omitted.txt")
-    file(WRITE "${reason_file}" "${HORA_CUDA_SKIP_REASON}\n")
-    install(FILES "${reason_file}" DESTINATION "${hora_library_folder}" COMPONENT python)
+    hora_omit(hora_cuda "${HORA_CUDA_SKIP_REASON}")
     return()
   endif()
   if(NOT HORA_CUDA_ARCHITECTURES)
@@ -154,5 +157,5 @@ function(hora_cuda_plugin)
       "$<$<AND:${werror},$<COMPILE_LANGUAGE:CUDA>>:-Werror=all-warnings>")
   target_link_options(hora_cuda_plugin PRIVATE LINKER:--exclude-libs,ALL LINKER:-z,relro
                       LINKER:-z,now)
-  install(TARGETS hora_cuda_plugin LIBRARY DESTINATION "${hora_library_folder}" COMPONENT python)
+  hora_install_optional(hora_cuda_plugin hora_cuda ${is_required})
 endfunction()

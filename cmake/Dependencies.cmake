@@ -128,6 +128,7 @@ endfunction()
 
 # Sets <result> to the packages of <kind> (deb, conda) that provide the libraries in hora_missing.
 function(hora_missing_packages result kind)
+  set(packages "")
   foreach(name IN LISTS hora_missing)
     list(APPEND packages ${hora_${kind}_${name}})
   endforeach()
@@ -145,7 +146,11 @@ if(HORA_SELF_CONTAINED)
   set(OPENSSL_USE_STATIC_LIBS ON)
 endif()
 
-# 1. Installed libraries.
+# 1. Installed libraries. conda's compilers have their own C library, so they need conda's libraries.
+string(FIND "${CMAKE_CXX_COMPILER}" "$ENV{CONDA_PREFIX}/" conda_position)
+if(IS_DIRECTORY "$ENV{CONDA_PREFIX}" AND conda_position EQUAL 0)
+  list(APPEND CMAKE_PREFIX_PATH "$ENV{CONDA_PREFIX}")
+endif()
 hora_find_missing("installed")
 if(hora_missing AND IS_DIRECTORY "$ENV{CONDA_PREFIX}" AND NOT CMAKE_CROSSCOMPILING)
   list(APPEND CMAKE_PREFIX_PATH "$ENV{CONDA_PREFIX}")
@@ -213,10 +218,21 @@ if(hora_missing)
     "${hora_unpack_output}")
 endif()
 
-# SYSTEM keeps our warning flags from applying to their headers.
+# Adds only <parent>/<folder> to the headers of <target>. The parent, such as /usr/include or the
+# include folder of conda or PyTorch, may hold other versions of other libraries, or of the C library.
+# SYSTEM keeps our warning flags from applying to the headers.
+function(hora_include_only target scope parent folder)
+  set(links "${PROJECT_BINARY_DIR}/headers/${folder}")
+  file(MAKE_DIRECTORY "${links}")
+  file(CREATE_LINK "${parent}/${folder}" "${links}/${folder}" SYMBOLIC)
+  target_include_directories(${target} SYSTEM ${scope} "${links}")
+endfunction()
+
 foreach(name IN ITEMS fmt expected flatbuffers)
   add_library(hora_${name} INTERFACE)
   add_library(hora::${name} ALIAS hora_${name})
-  target_include_directories(hora_${name} SYSTEM INTERFACE "${hora_${name}_at}")
 endforeach()
+hora_include_only(hora_fmt INTERFACE "${hora_fmt_at}" fmt)
+hora_include_only(hora_expected INTERFACE "${hora_expected_at}" tl)
+hora_include_only(hora_flatbuffers INTERFACE "${hora_flatbuffers_at}" flatbuffers)
 target_link_libraries(hora_options INTERFACE hora::fmt hora::expected Threads::Threads)

@@ -1,10 +1,10 @@
-# hora_plugin(<name> <folder> INCLUDES <directory> [LIBRARIES <library>...] [DEFINITIONS ...]):
+# hora_plugin(<name> <folder> [INCLUDES <directory>] [LIBRARIES <library>...] [DEFINITIONS ...]):
 # builds <name>.so, which implements csrc/hora/collectives/plugin/plugin_abi.h with a collective
 # library. The plugin links only LIBRARIES, and is loaded on demand at run time.
 include_guard(GLOBAL)
 
 include(CudaPlugin)
-include(LeftOut)
+include(OptionalParts)
 
 function(hora_plugin name folder)
   cmake_parse_arguments(PARSE_ARGV 2 arg "" "" "INCLUDES;LIBRARIES;DEFINITIONS")
@@ -19,7 +19,7 @@ function(hora_plugin name folder)
   target_compile_definitions(${name} PRIVATE ${arg_DEFINITIONS})
   target_link_libraries(${name} PRIVATE hora_options ${arg_LIBRARIES})
   target_link_options(${name} PRIVATE LINKER:--exclude-libs,ALL)
-  install(TARGETS ${name} LIBRARY DESTINATION "${hora_library_folder}" COMPONENT python)
+  hora_install_optional(${name} ${name} FALSE)
 endfunction()
 
 # Uses the system's Gloo, because PyTorch ships its copy without headers.
@@ -27,12 +27,15 @@ function(hora_gloo_plugin)
   find_path(HORA_GLOO_INCLUDE gloo/rendezvous/context.h)
   find_library(HORA_GLOO_LIBRARY gloo)
   if(NOT HORA_GLOO_INCLUDE OR NOT HORA_GLOO_LIBRARY)
-    hora_leave_out("the Gloo plugin is not built: Gloo not found (Debian: libgloo-dev)")
+    hora_omit(hora_gloo "Gloo not found (Debian: libgloo-dev)")
     return()
   endif()
   message(STATUS "hora: Gloo plugin with ${HORA_GLOO_LIBRARY}")
-  hora_plugin(hora_gloo collectives/gloo INCLUDES "${HORA_GLOO_INCLUDE}"
-              LIBRARIES "${HORA_GLOO_LIBRARY}")
+  hora_plugin(hora_gloo collectives/gloo LIBRARIES "${HORA_GLOO_LIBRARY}")
+  hora_include_only(hora_gloo PRIVATE "${HORA_GLOO_INCLUDE}" gloo)
+  # For Pair::isConnected, which overrides a method only in some versions of Gloo.
+  target_compile_options(hora_gloo
+                         PRIVATE $<$<CXX_COMPILER_ID:Clang>:-Wno-inconsistent-missing-override>)
   # gcc does not vectorize the reductions at -O2.
   set_source_files_properties(collectives/gloo/reductions.cc PROPERTIES COMPILE_OPTIONS -O3)
 endfunction()
@@ -52,7 +55,7 @@ function(hora_mpi_plugin name family mark)
     endforeach()
   endif()
   if(NOT ${variable})
-    hora_leave_out("the MPI plugin for ${family} is not built: mpi.h not found (Debian: lib${family}-dev; or set ${variable})")
+    hora_omit(${name} "mpi.h not found (Debian: lib${family}-dev; or set ${variable})")
     return()
   endif()
   message(STATUS "hora: MPI plugin for ${family} with ${${variable}}")
@@ -64,6 +67,9 @@ endfunction()
 function(hora_plugins)
   hora_cuda_plugin()
   if(NOT HORA_PLUGINS OR HORA_PLUGINS STREQUAL "CUDA")
+    foreach(name IN ITEMS hora_gloo hora_mpi_ompi hora_mpi_mpich)
+      hora_omit(${name} "HORA_PLUGINS is ${HORA_PLUGINS}")
+    endforeach()
     return()
   endif()
   hora_gloo_plugin()

@@ -1,12 +1,13 @@
 # hora_torch_module(<name> <folder> [DEPENDS <folder>...]): PyTorch operators as hora/<name>.so.
 #
-# PyTorch's headers are taken from the site-packages of the building Python, even if pip's build
-# isolation hides them from imports. The library uses only the stable C ABI of HORA_TORCH_TARGET,
-# so it loads into any later PyTorch.
+# PyTorch's headers are taken from the user's environment, even if the build is isolated from it (see
+# package_folders.py). The library uses only the stable C ABI of HORA_TORCH_TARGET, so it loads into
+# any later PyTorch.
 #
 #   HORA_TORCH_OPS        AUTO (build when the headers are found), ON (or fail), OFF
 #   HORA_TORCH_DIRECTORY  the folder of PyTorch's package, with include/ and lib/
 include_guard(GLOBAL)
+include(OptionalParts)
 
 set(HORA_TORCH_OPS AUTO CACHE STRING "Build the PyTorch operators: AUTO, ON or OFF")
 set(HORA_TORCH_DIRECTORY "" CACHE PATH "Folder of the PyTorch package; detected if empty")
@@ -20,8 +21,7 @@ function(hora_find_torch result why)
   set(folders "${HORA_TORCH_DIRECTORY}")
   if(NOT folders)
     execute_process(
-      COMMAND "${Python_EXECUTABLE}" -c
-              "import site, sys, sysconfig; paths = sysconfig.get_paths(); print(*dict.fromkeys([paths['platlib'], paths['purelib'], *site.getsitepackages(), site.getusersitepackages(), *sys.path]), sep=';')"
+      COMMAND "${Python_EXECUTABLE}" "${CMAKE_CURRENT_FUNCTION_LIST_DIR}/package_folders.py"
       OUTPUT_VARIABLE folders OUTPUT_STRIP_TRAILING_WHITESPACE)
     list(TRANSFORM folders APPEND /torch)
   endif()
@@ -39,34 +39,35 @@ function(hora_find_torch result why)
     return()
   endforeach()
   list(JOIN folders " " searched)
-  set(${why} "PyTorch not found in ${searched}" PARENT_SCOPE)
+  message(STATUS "hora: searched for PyTorch in ${searched}")
+  set(${why} "the build did not find PyTorch" PARENT_SCOPE)
 endfunction()
 
 function(hora_torch_module name folder)
   cmake_parse_arguments(PARSE_ARGV 2 arg "" "" "DEPENDS")
-  if(NOT HORA_BUILD_PYTHON OR (NOT HORA_TORCH_OPS AND NOT HORA_TORCH_OPS STREQUAL "AUTO"))
+  if(NOT HORA_BUILD_PYTHON)
+    return()
+  elseif(NOT HORA_TORCH_OPS)
+    hora_omit(${name} "HORA_TORCH_OPS is ${HORA_TORCH_OPS}")
     return()
   endif()
+  string(COMPARE NOTEQUAL "${HORA_TORCH_OPS}" AUTO is_required)
   find_package(Python 3.10 REQUIRED COMPONENTS Interpreter)
   hora_find_torch(torch why)
   if(NOT torch)
-    if(HORA_TORCH_OPS STREQUAL "AUTO")
-      message(STATUS "hora: the PyTorch operators are not built: ${why}")
+    if(NOT is_required)
+      hora_omit(${name} "${why}")
       return()
     endif()
     message(FATAL_ERROR "HORA_TORCH_OPS is on, but: ${why}; set HORA_TORCH_DIRECTORY")
   endif()
   message(STATUS "hora: PyTorch operators for ${torch}")
-  # Expose only torch/: PyTorch's include folder also has copies of other libraries, such as fmt.
-  set(include "${PROJECT_BINARY_DIR}/torch_include")
-  file(MAKE_DIRECTORY "${include}")
-  file(CREATE_LINK "${torch}/include/torch" "${include}/torch" SYMBOLIC)
   file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/${folder}/*.cc")
   add_library(${name} MODULE ${sources})
   set_target_properties(${name} PROPERTIES PREFIX "" SUFFIX ".so" INTERPROCEDURAL_OPTIMIZATION OFF
                                            SKIP_BUILD_RPATH ON)
   target_compile_definitions(${name} PRIVATE TORCH_TARGET_VERSION=${HORA_TORCH_TARGET})
-  target_include_directories(${name} SYSTEM PRIVATE "${include}")
+  hora_include_only(${name} PRIVATE "${torch}/include" torch)
   target_link_libraries(${name} PRIVATE hora_options)
   foreach(dependency IN LISTS arg_DEPENDS)
     target_link_libraries(${name} PRIVATE hora_${dependency})
@@ -77,5 +78,5 @@ function(hora_torch_module name folder)
   target_link_libraries(${name} PRIVATE "${torch}/lib/libtorch_cpu.so")
   target_link_options(${name} PRIVATE LINKER:--exclude-libs,ALL LINKER:--allow-shlib-undefined
                                             LINKER:-z,defs)
-  install(TARGETS ${name} LIBRARY DESTINATION hora COMPONENT python)
+  hora_install_optional(${name} ${name} ${is_required})
 endfunction()

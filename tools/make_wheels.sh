@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Builds a self-contained wheel for each Python into dist/, and tests each wheel in a new
-# environment without a compiler. The core is compiled once, in build/wheels.
+# environment without a compiler. The core is compiled once, in build/wheels-core.
 #
 # Usage: tools/make_wheels.sh MACHINE VENV TORCH [PYTHON...]
 #
 # MACHINE is x86_64 or aarch64; cross builds use cmake/aarch64.cmake. PYTHON defaults to all
-# installed versions from 3.10 to 3.14. The torch.compile operators are built with the PyTorch in
+# installed versions from 3.10 to 3.15. The torch.compile operators are built with the PyTorch in
 # VENV. The wheel for VENV's Python is tested by training with TORCH; the others are tested without
 # PyTorch, which is a large download. A native wheel includes the CUDA plugin, unless
 # HORA_CUDA=OFF.
@@ -41,7 +41,7 @@ find_pythons() {
     done
     return
   fi
-  for name in python3.{10..14}; do find_python "$name" || missing+=("$name"); done
+  for name in python3.{10..15}; do find_python "$name" || missing+=("$name"); done
   [ ${#missing[@]} = 0 ] || echo "wheels: skipped, not installed or without Python.h: ${missing[*]}" >&2
 }
 
@@ -74,12 +74,12 @@ build_wheel() {
   fi
   for define in "${defines[@]}"; do settings+=("--config-settings=cmake.define.$define"); done
   if ! env "${variables[@]}" "$environment/bin/python" -m pip wheel --verbose --no-build-isolation \
-    --no-deps --wheel-dir "$folder/plain" --config-settings=build-dir="$work/core" "${settings[@]}" \
+    --no-deps --wheel-dir "$folder/plain" --config-settings=build-dir="$work-core" "${settings[@]}" \
     . >"$log" 2>&1; then
     grep -E -A5 'error|Error' "$log" | head -n 60 >&2 || true
     fail "Python $2: build failed; the full output is in $log"
   fi
-  grep -o 'hora: .*CUDA plugin.*' "$log" | sed 's/^hora/wheels/'
+  find "$work-core/omitted" -type f -printf 'wheels: %f: ' -exec cat {} \;
   # PyTorch's libraries are already loaded when hora's are, so they are not bundled.
   PATH=$PWD/$environment/bin:$PATH auditwheel repair --exclude 'libtorch*' --exclude 'libc10*' \
     --wheel-dir "$folder" "$folder"/plain/*.whl >>"$log" 2>&1 || fail "auditwheel failed; see the end of $log"
@@ -111,7 +111,7 @@ else:
 # ENVIRONMENT: checks the CUDA plugin of the installed wheel, with no GPU visible.
 try_without_gpu() {
   local reason libraries
-  reason=$(sed -n 's/^the CUDA plugin is not built: //p' "$work/core/left_out.txt")
+  reason=$(cat "$work-core/omitted/hora_cuda_omitted.txt" 2>/dev/null || true)
   if [ -z "$reason" ]; then
     libraries=$(readelf --dynamic "$1"/lib/python*/site-packages/hora/hora_cuda.so | grep NEEDED)
     ! grep -E 'libcu|libnv|libnccl' <<<"$libraries" || fail "the CUDA plugin needs CUDA libraries"

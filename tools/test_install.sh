@@ -70,6 +70,7 @@ if APT_CONFIG=$PWD/no_sources.conf CMAKE_ARGS=-DHORA_CUDA=OFF install "$@"; then
 fi
 grep -q 'apt-get install libssl-dev libfmt-dev libexpected-dev libflatbuffers-dev' pip.log ||
   fail "the failed build did not say what to install"
+grep -q 'conda-forge openssl fmt cpp-expected flatbuffers$' pip.log || fail "the advice for conda is wrong"
 
 install "$@" || fail "pip install $requirement failed"
 for library in openssl fmt expected flatbuffers; do

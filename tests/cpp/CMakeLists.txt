@@ -1,7 +1,6 @@
 # Builds tests/cpp/<folder>/*.cc into <folder>_test. Each executable links the library of the same
 # name, so that a test builds without the stages that it does not use.
 include(GoogleTest)
-include(LeftOut)
 
 # Folders that link other libraries than the one with their name.
 set(links_sim negotiation)
@@ -106,7 +105,7 @@ function(hora_test_folder folder)
     return() # the sanitizers do not follow the scheduler's fibers
   endif()
   if(folder STREQUAL "cuda_plugin" AND cuda_version LESS 12080)
-    hora_leave_out("the CUDA plugin is not tested without a GPU: no cuda_runtime.h of CUDA 12.8 or later")
+    message(STATUS "hora: the CUDA plugin is not tested without a GPU: no cuda_runtime.h of CUDA 12.8 or later")
     return()
   endif()
   add_executable(${folder}_test ${sources})

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from hora._internal.kernel_files import read_kernel_file
 from hora.errors import ResourceError
-from hora.probes.plugins import CUDA_FILE, first_line, plugin_folder, run_probe
+from hora.probes.plugins import CUDA_FILE, first_line, omission_reason, plugin_folder, run_probe
 
 # The fix for a build without CUDA.
 BUILD_WITH_CUDA = (
@@ -66,11 +66,7 @@ def has_cuda_plugin() -> bool:
 
 def missing_plugin_reason() -> str:
     """Returns why there is no CUDA plugin. A build that omits the plugin records its reason."""
-    try:
-        reason = (plugin_folder() / "hora_cuda_omitted.txt").read_text(encoding="utf-8")
-    except OSError:
-        return f"there is no {plugin_folder() / CUDA_FILE}"
-    return f"not built: {reason.strip()}"
+    return omission_reason(plugin_folder() / CUDA_FILE)
 
 
 def probe_gpus(*, runs_kernel: bool = False) -> GpuInfo:

@@ -68,6 +68,15 @@ def plugin_folder() -> Path:
     return Path(os.environ.get("HORA_PLUGIN_DIRECTORY") or core_folder())
 
 
+def omission_reason(library: Path) -> str:
+    """Returns why the build has omitted an optional library, or that its file is missing."""
+    record = library.with_name(f"{library.stem}_omitted.txt")
+    try:
+        return f"not built: {record.read_text(encoding='utf-8', errors='replace').strip()}"
+    except OSError:
+        return f"there is no {library}"
+
+
 def describe(plugin: Plugin) -> tuple[bool, str]:
     """Returns whether the plugin's library loads, and its description or the error."""
     environ = dict(os.environ)

@@ -1,6 +1,8 @@
 // Finds and loads a plugin library (Gloo or MPI).
 #include <dlfcn.h>
 
+#include <fstream>
+
 #include "hora/base/environment.h"
 #include "hora/base/format.h"
 #include "hora/collectives/plugin/mpi_library.h"
@@ -54,6 +56,11 @@ Result<Plugin> Open(const std::string& name, const PluginSpec& spec,
   };
   std::error_code error;
   if (!std::filesystem::exists(path, error)) {
+    std::ifstream omitted(path.parent_path() / (path.stem().string() + "_omitted.txt"));
+    if (std::string reason; std::getline(omitted, reason)) {
+      return fail(fmt::format("hora was built without {}: {}. Correct that, then reinstall hora",
+                              name, reason));
+    }
     return fail(
         fmt::format("{} not found: hora was built without {}; install it "
                     "(Debian: apt-get install {}), then reinstall hora",

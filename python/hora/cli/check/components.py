@@ -74,25 +74,20 @@ def _check_torch_operators() -> Finding:
     """Checks the custom operators that let ``torch.compile`` trace through collectives."""
     key = "torch_operators"
     part = "torch operators"
-    if (plugins.core_folder() / "_torch_ops.so").exists():
+    library = plugins.core_folder() / "_torch_ops.so"
+    if library.exists():
         return Finding(key, part, "ok", "built")
-    version = package_version("torch")
-    advice = (
-        "install PyTorch 2.10 or newer, then reinstall hora"
-        if version is None
-        else "reinstall hora with --config-settings=cmake.define.HORA_TORCH_OPS=ON to see the "
-        f"build error (PyTorch is {version})"
-    )
-    return Finding(
-        key, part, "warning", "not built: collectives cause graph breaks in torch.compile", advice
-    )
+    detail = f"{plugins.omission_reason(library)}; collectives cause graph breaks in torch.compile"
+    advice = "with PyTorch 2.10 or newer installed, reinstall hora with --no-cache-dir"
+    return Finding(key, part, "warning", detail, advice)
 
 
 def check_plugin(plugin: Plugin) -> Finding:
     """Checks that the plugin is built and that its library loads."""
     if not plugin.path.exists():
-        advice = f"{_APT} {plugin.to_build}, then reinstall hora"
-        return Finding(plugin.key, plugin.title, "absent", "not built", advice)
+        reason = plugins.omission_reason(plugin.path)
+        advice = f"to use it, reinstall hora from source (it needs {_APT} {plugin.to_build})"
+        return Finding(plugin.key, plugin.title, "absent", reason, advice)
     is_usable, text = plugins.describe(plugin)
     if is_usable:
         purpose = ", for ranks started by mpirun" if plugin.family else ""

@@ -17,6 +17,7 @@ from torch.fx.node import has_side_effect
 
 from hora import _core
 from hora.core.ops import ReduceOp
+from hora.probes.plugins import omission_reason
 from hora.torch.operations.autograd import raise_no_gradient
 
 _LIBRARY = Path(_core.__file__).with_name("_torch_ops.so")
@@ -37,7 +38,7 @@ _SCHEMAS = (
 def _load() -> str | None:
     """Loads the operator library. Returns the reason for a failure, or None on success."""
     if not _LIBRARY.exists():
-        return "not built: PyTorch 2.10 or newer was not found when hora was installed"
+        return omission_reason(_LIBRARY)
     try:
         torch.ops.load_library(str(_LIBRARY))  # type: ignore[no-untyped-call]
         connect = ctypes.CDLL(str(_LIBRARY)).hora_connect_torch_ops

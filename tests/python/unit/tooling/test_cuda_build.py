@@ -28,7 +28,7 @@ NO_NVCC = "nvcc not found (omit pip's --no-build-isolation, or install CUDA Tool
 
 
 def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str, str]:
-    """Runs CMake with nvcc hidden. Returns its exit status, its output and left_out.txt."""
+    """Runs CMake with nvcc hidden. Returns its exit status, its output and the recorded reason."""
     if shutil.which("cmake") is None:
         pytest.skip("no cmake")
     (tmp_path / "CMakeLists.txt").write_text(PROJECT + lines)
@@ -47,8 +47,8 @@ def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str,
         text=True,
         check=False,
     )
-    left_out = tmp_path / "build/left_out.txt"
-    output = left_out.read_text() if left_out.exists() else ""
+    omitted = tmp_path / "build/omitted/hora_cuda_omitted.txt"
+    output = omitted.read_text() if omitted.exists() else ""
     return done.returncode, " ".join((done.stdout + done.stderr).split()), output
 
 
@@ -67,9 +67,9 @@ def configure(tmp_path: Path, *options: str, lines: str = "") -> tuple[int, str,
     ],
 )
 def test_build_without_the_plugin_reports_the_reason(tmp_path, options, reason):
-    code, output, left_out = configure(tmp_path, *options)
-    assert code == 0 and f"hora: the CUDA plugin is not built: {reason}" in output
-    assert left_out == f"the CUDA plugin is not built: {reason}\n"
+    code, output, omitted = configure(tmp_path, *options)
+    assert code == 0 and f"hora: hora_cuda.so is not built: {reason}" in output
+    assert omitted == f"{reason}\n"
     install = ["cmake", "--install", "build", "--component", "python", "--prefix", "wheel"]
     subprocess.run(install, cwd=tmp_path, check=True)
     assert (tmp_path / "wheel/hora/hora_cuda_omitted.txt").read_text() == f"{reason}\n"
@@ -107,6 +107,44 @@ def test_build_requires_nvcc_from_pypi_only_if_it_lacks_one(
     monkeypatch.setenv("CUDACXX", str(nvcc))
     requirements = runpy.run_path(ROOT / "cmake/build_backend.py")["compiler_requirements"]
     assert any(each.startswith("nvidia-cuda-nvcc") for each in requirements(settings)) == is_needed
+
+
+def write_program(path, lines):
+    path.write_text(f"#!/bin/sh\n{lines}\n")
+    path.chmod(0o755)
+    return str(path)
+
+
+# Like nvcc 13.0 with glibc 2.42, this one can only preprocess.
+CONFLICTING_NVCC = """case "$*" in
+--version | *" -E "*) echo 'release 13.0' ;;
+*) echo 'mathcalls.h(206): error: rsqrt conflicts' >&2; exit 1 ;;
+esac"""
+
+
+def test_nvcc_that_cannot_compile_is_omitted_with_its_error(tmp_path):
+    nvcc = write_program(tmp_path / "nvcc", CONFLICTING_NVCC)
+    code, _, omitted = configure(tmp_path, f"-DHORA_NVCC={nvcc}")
+    assert code == 0 and omitted.endswith(": mathcalls.h(206): error: rsqrt conflicts\n")
+
+
+@pytest.mark.parametrize(
+    ("macro", "release"),
+    [
+        ("__GNUC__ 15", "13.0"),
+        ("__GNUC__ 16", "13.5"),
+        ("__clang_major__ 21", "13.5"),
+        ("__GLIBC_MINOR__ 41", "13.0"),
+        ("__GLIBC_MINOR__ 42", "13.5"),
+    ],
+)
+def test_unusable_toolkit_is_replaced_by_an_nvcc_for_the_host(
+    tmp_path, monkeypatch, macro, release
+):
+    monkeypatch.setenv("CUDACXX", write_program(tmp_path / "nvcc", CONFLICTING_NVCC))
+    monkeypatch.setenv("CUDAHOSTCXX", write_program(tmp_path / "c++", f"echo '#define {macro}'"))
+    requirements = runpy.run_path(ROOT / "cmake/build_backend.py")["compiler_requirements"]()
+    assert requirements[0].startswith(f"nvidia-cuda-nvcc=={release}.")
 
 
 CUDA_12 = "50 52 60 61 70 72 75 80 86 87 89 90 100 101 120"

@@ -41,7 +41,7 @@ def test_default_selects_every_version_and_reports_missing_ones(find_pythons):
         {"bin/python3.9": True, "bin/python3.10": True, "bin/python3.13": True}
     )
     assert (code, output[:2]) == (0, ["bin/python3.10", "bin/python3.13"])
-    assert output[2].endswith("python3.11 python3.12 python3.14")
+    assert output[2].endswith("python3.11 python3.12 python3.14 python3.15")
 
 
 def test_broken_shim_is_skipped(find_pythons):
