@@ -1,10 +1,12 @@
 # Developer commands; `make help-all` lists them. Each wraps CMake presets, ctest, pip or pytest.
 PYTHON ?= python3
 VENV   ?= .venv
-TORCH  ?= torch==2.13.0
+TORCH  ?= --requirement=tools/pins_torch.txt
 JOBS   ?= $(shell nproc)
 # The CUDA plugin: AUTO (build if nvcc is found), REQUIRED or OFF.
 HORA_CUDA ?= AUTO
+# ON treats the compiler's warnings as errors, as CI does.
+export HORA_WERROR ?= OFF
 # GPU targets use PYTHON if the user set it; otherwise tools/gpu_build.sh searches for a Python.
 ifneq ($(origin PYTHON),file)
   HORA_PYTHON ?= $(PYTHON)
@@ -40,11 +42,11 @@ RUN_SETUP   := $(if $(wildcard $(SETUP)),$(SETUP),$(VENV)/.hora-run-setup)
 RUN_INSTALL := $(if $(IS_EDITABLE)$(wildcard $(INSTALL)),$(INSTALL),$(DEMO_INSTALL))
 TOOLS       := pyproject.toml tools/pins.txt $(wildcard tools/setup*.sh)
 # The build outputs that `make develop` copies into the source tree.
-COMPILED := $(wildcard $(addprefix python/hora/,*.so include share sbom.cdx.json hora_cuda_omitted.txt))
+COMPILED := $(wildcard $(addprefix python/hora/,*.so include share sbom.cdx.json *_omitted.txt))
 files_in = $(shell find $(1) -type f -not -path '*/__pycache__/*' 2>/dev/null)
 CORE_SOURCES := CMakeLists.txt pyproject.toml python/hora/version.py $(call files_in,cmake csrc include)
 SOURCES := $(CORE_SOURCES) $(filter-out $(COMPILED) $(addsuffix /%,$(COMPILED)),$(call files_in,python))
-BUILD_OPTIONS := HORA_PLUGINS=ON HORA_CUDA=$(HORA_CUDA) HORA_WERROR=ON HORA_BUILD_TESTS=ON
+BUILD_OPTIONS := HORA_PLUGINS=ON HORA_CUDA=$(HORA_CUDA) HORA_WERROR=$(HORA_WERROR) HORA_BUILD_TESTS=ON
 # Interpreters to build wheels for. Empty means all that are installed.
 PYTHONS ?=
 # Fuzzing time per target.
@@ -57,7 +59,7 @@ REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help help-all run setup build install develop install-newest-torch install-ecosystem-ci test-quick test test-all ci ci-full test-newest-ci test-cuda-ci test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
+.PHONY: help help-all run setup build install develop install-newest-torch install-ecosystem-ci test-quick test test-all ci ci-full install-conda-python test-systems test-newest-ci test-cuda-ci test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
   bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm record-api release bench bench-codecs \
   bench-algorithms bench-curves bench-ways docs pins clean
 
@@ -78,12 +80,9 @@ $(VENV)/.hora-run-setup: $(TOOLS)
 	@tools/setup.sh run "$(PYTHON)" "$(VENV)" "$(TORCH)"
 	@touch $@
 
-# The compiler flags are those of `make install`, which can then reuse the objects. The warnings of
-# an untested compiler must not prevent the demo, so they cause a second build without -Werror.
+# The compiler flags are those of `make install`, which can then reuse the objects.
 $(DEMO_INSTALL): $(RUN_SETUP) $(SOURCES)
-	@tools/install.sh $(BIN)/python HORA_PLUGINS=OFF HORA_WERROR=ON || { \
-	  grep -qF '[-Werror' build/install.log && echo "install: building again without -Werror" && \
-	  tools/install.sh $(BIN)/python HORA_PLUGINS=OFF HORA_WERROR=OFF; }
+	@tools/install.sh $(BIN)/python HORA_PLUGINS=OFF HORA_WERROR=$(HORA_WERROR)
 	@touch $@
 
 setup: $(SETUP) ## Install missing dependencies: system packages (as root), .venv, torch, tools
@@ -113,7 +112,7 @@ test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2
 test: $(SETUP) ## Run the checks, the linters and the tests of every component (16 minutes on 2 cores)
 	$(MAKE) -j 2 check lint test-cpp
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh basic
-	@sed 's/^/make test: not tested: /' build/release/left_out.txt
+	@find build/release/omitted -type f -printf 'make test: not tested: %f: ' -exec cat {} \;
 
 test-all: test ## Run test, test-extended and test-launchers
 	$(MAKE) test-extended
@@ -143,8 +142,15 @@ install-newest-torch: $(SETUP) ## Install the newest PyTorch into build/torch/ne
 test-newest: $(INSTALL) ## Run the Python suite on the newest PyTorch (3 GB), except the basic tests that use no PyTorch
 	for suite in basic extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
 
-test-newest-ci: $(INSTALL) ## Run the parts of test-newest that every commit must pass
-	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh ci newest
+install-conda-python: $(INSTALL) ## Install conda-forge's newest Python, the newest PyTorch and hora into build/conda
+	tools/install_conda_python.sh $(BUILD_OPTIONS)
+
+test-newest-ci: install-conda-python ## Run the parts of test-newest that every commit must pass, on conda-forge's newest Python
+	PATH=$(CURDIR)/build/conda/venv/bin:$$PATH HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh ci
+
+test-systems: $(SETUP) ## As root, install and test hora on conda, Debian testing, uv and the oldest versions; SYSTEMS="conda uv" selects some
+	@HORA_SETUP_SYSTEMS=1 tools/setup_system.sh test "$(PYTHON)"
+	tools/test_systems.sh $(SYSTEMS)
 
 test-oldest: $(INSTALL) ## Run the tests marked torch_version on the oldest PyTorch that the backend supports
 	tools/run_python_tests.sh torch_version oldest
@@ -294,7 +300,7 @@ test-arm: $(SETUP) ## Run the kernel tests for aarch64 under qemu (installs a cr
 	@HORA_SETUP_ARM=1 tools/setup_system.sh test "$(PYTHON)"
 	tools/run_arm_tests.sh
 
-wheels: $(RUN_SETUP) ## Build and test a wheel for each Python from 3.10 to 3.14, in dist/
+wheels: $(RUN_SETUP) ## Build and test a wheel for each Python from 3.10 to 3.15, in dist/
 	HORA_CUDA=$(HORA_CUDA) tools/make_wheels.sh "$$(uname -m)" "$(VENV)" "$(TORCH)" $(PYTHONS)
 
 wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (installs a cross compiler as root)

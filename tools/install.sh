@@ -7,6 +7,7 @@
 # files, but hora.cmake_prefix_path and the tests expect the layout of a wheel.
 #
 # Usage: tools/install.sh [--editable] PYTHON [NAME=VALUE...]   (NAME is a CMake option)
+# BUILD_FOLDER selects another folder than build/release.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -17,9 +18,10 @@ if [ "$1" = --editable ]; then
 fi
 python=$1
 shift
-log=build/install.log
+folder=${BUILD_FOLDER:-build/release}
+log=$folder.log
 mkdir -p build
-settings=(--config-settings=build-dir=build/release)
+settings=(--config-settings=build-dir="$folder")
 for define in "$@"; do settings+=("--config-settings=cmake.define.$define"); done
 
 # COMMAND ARGUMENT...: runs a command of pip on hora alone.
@@ -29,7 +31,7 @@ install_regular() { pip install --force-reinstall "${settings[@]}" .; }
 
 install_editable() {
   pip wheel --wheel-dir build/develop "${settings[@]}" . &&
-    cmake --install build/release --component python --prefix "$PWD/python" &&
+    cmake --install "$folder" --component python --prefix "$PWD/python" &&
     pip install --force-reinstall --config-settings=wheel.cmake=false \
       --config-settings=editable.mode=inplace --editable . &&
     remove_import_hook

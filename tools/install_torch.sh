@@ -53,14 +53,13 @@ state=$(echo "$base_packages" && cat "$requirements")
 if [ "$state" = "$(cat "$venv/state" 2>/dev/null)" ]; then exit 0; fi
 
 echo "install_torch: installing $(grep '^torch' "$requirements") into build/torch/$1"
-rm -f "$venv/state" "$venv/packages/base.pth" # pip must not count the base packages as installed
+rm -f "$venv/state" "$venv/packages/base.pth" # uv must not count the base packages as installed
 rm -f "$venv"/bin/python*                   # venv would keep the links to another interpreter
 "$(interpreter)" -m venv --without-pip "$venv"
 packages=$(site_packages "$venv/bin/python")
 ln -sfn "$packages" "$venv/packages"
-mkdir -p "$venv/tmp" # the wheels are too large for some /tmp file systems
-TMPDIR=$venv/tmp python -m pip --disable-pip-version-check --python "$venv/bin/python" install \
-  --quiet --no-compile --no-cache-dir --requirement "$requirements"
+# uv's cache shares the CUDA libraries between the environments.
+python -m uv pip install --quiet --python "$venv/bin/python" --requirement "$requirements"
 echo "import site; site.addsitedir('$base_packages')" >"$packages/base.pth"
 
 # The commands of the base environment name its interpreter, which would import its PyTorch.
@@ -72,7 +71,7 @@ for command in horarun=hora.launch.cli:main hora=hora.cli:main pytest=pytest:con
   chmod +x "$venv/bin/$name"
 done
 
-# pip ran with --no-compile. One import compiles only the modules that are used. It does not load
+# uv writes no bytecode. One import compiles only the modules that are used. It does not load
 # hora, which `make install` may be replacing.
 env -u PYTHONDONTWRITEBYTECODE TORCH_DEVICE_BACKEND_AUTOLOAD=0 "$venv/bin/python" -c \
   'import torch._dynamo, torch.distributed.fsdp'

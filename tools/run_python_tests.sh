@@ -239,6 +239,7 @@ torch_version | torch_api) run_suite=(run_marked "$suite") ;;
 *) echo "usage: $0 quick|basic|extended|ci|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
 esac
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
+if [ "$suite" = ci ]; then logs+=/ci; fi
 if [ -n "$release" ]; then use_release "$release"; fi
 mkdir -p "$logs"
 "${run_suite[@]}"

@@ -13,7 +13,7 @@ first_import torch & # runs concurrently with pip
 import_pid=$!
 
 # cmake and ninja as wheels when the system has none that is recent enough.
-cmake_version=$(cmake --version 2>/dev/null | awk 'NR == 1 {print $3}')
+cmake_version=$(cmake --version 2>/dev/null | awk 'NR == 1 {print $3}' || true)
 if [ "$(printf '%s\n' 3.24 "$cmake_version" | sort -V | head -n 1)" != 3.24 ]; then
   pip "cmake>=3.24"
 fi

@@ -2,7 +2,8 @@
 # Installs the missing Debian packages if run as root with apt-get, then checks for a C++20
 # compiler, git and make. CMake fetches the libraries that are still missing.
 #
-# Usage: [HORA_SETUP_ALL=1] [HORA_SETUP_FUZZ=1] [HORA_SETUP_ARM=1] tools/setup_system.sh run|test PYTHON
+# Usage: [HORA_SETUP_ALL=1] [HORA_SETUP_FUZZ=1] [HORA_SETUP_ARM=1] [HORA_SETUP_SYSTEMS=1]
+#   tools/setup_system.sh run|test PYTHON
 set -euo pipefail
 
 purpose=$1 python=$2
@@ -11,7 +12,10 @@ wanted=(g++ cmake ninja-build libfmt-dev libexpected-dev libflatbuffers-dev flat
 if [ "$purpose" = test ]; then wanted+=(libgtest-dev libbenchmark-dev); fi
 # For the multi-host tests on one machine, which are skipped without these packages. Opt-in, because
 # openssh-server also starts a login daemon.
-if [ -n "${HORA_SETUP_ALL:-}" ]; then wanted+=(openssh-server openssh-client iproute2 nftables strace); fi
+if [ -n "${HORA_SETUP_ALL:-}${HORA_SETUP_SYSTEMS:-}" ]; then
+  wanted+=(openssh-server openssh-client iproute2 nftables strace)
+fi
+if [ -n "${HORA_SETUP_SYSTEMS:-}" ]; then wanted+=(debootstrap); fi
 # For Spark (make test-ecosystem-ci).
 if [ -n "${HORA_SETUP_ALL:-}" ] && ! command -v java >/dev/null; then wanted+=(default-jre-headless); fi
 # Optional packages. A plugin is built only if its library is installed.
@@ -66,14 +70,15 @@ if command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]; then
   fi
 fi
 
-for tool in c++ git make; do
+read -ra compiler <<<"${CXX:-c++}"
+for tool in "${compiler[0]}" git make; do
   if ! command -v "$tool" >/dev/null; then
     echo "setup: $tool is missing; install a C++20 compiler, git and make" \
       "(Debian: apt-get install g++ git make)" >&2
     exit 1
   fi
 done
-if ! c++ -std=c++20 -fsyntax-only -x c++ - <<<'#include <span>' 2>/dev/null; then
-  echo "setup: $(c++ --version | head -n 1) does not compile C++20; g++ 11 or newer does" >&2
+if ! "${compiler[@]}" -std=c++20 -fsyntax-only -x c++ - <<<'#include <span>' 2>/dev/null; then
+  echo "setup: $("${compiler[@]}" --version | head -n 1) does not compile C++20; g++ 11 or newer does" >&2
   exit 1
 fi

@@ -8,7 +8,7 @@ python=$1 venv=$2 torch=$3
 is_recent='import sys; sys.exit(sys.version_info < (3, 10))'
 
 if [ ! -x "$venv/bin/python" ]; then
-  for candidate in "$python" python3.13 python3.12 python3.11 python3.10; do
+  for candidate in "$python" python3.{15..10}; do
     if "$candidate" -c "$is_recent" 2>/dev/null; then
       found=$candidate
       break
@@ -28,7 +28,7 @@ if ! "$venv/bin/python" -c "$is_recent"; then
 fi
 
 if ! "$venv/bin/python" -c 'import torch' 2>/dev/null; then
-  echo "setup: installing $torch (set TORCH=… for another)"
+  echo "setup: installing PyTorch (TORCH=torch==VERSION selects a release)"
   # tools/setup_python.sh compiles the modules that are used, by importing torch.
   "$venv/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile "$torch"
 fi

@@ -28,6 +28,7 @@ jobs:
           path: ${{ env.CCACHE_DIR }}
           key: ccache-${{ github.sha }}
           restore-keys: ccache-
+      - uses: mamba-org/setup-micromamba@v2
       - run: make ci-full
       - uses: actions/upload-artifact@v4
         if: failure()

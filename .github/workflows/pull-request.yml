@@ -33,7 +33,7 @@ jobs:
           key: ccache-${{ github.sha }}
           restore-keys: ccache-
       - run: make check lint
-      - run: make test-quick
+      - run: make test-quick HORA_WERROR=ON
       - uses: actions/upload-artifact@v4
         if: failure()
         with:

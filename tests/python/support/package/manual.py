@@ -24,6 +24,7 @@ _NEEDS = {
 }
 # Maps a command pattern to the environment it needs. Other commands run on the local host.
 _ENVIRONMENTS = {
+    r"^(conda|uv) ": "system",  # tools/test_systems.sh installs hora in these ways
     r"\bcmake\b|build/sum": "cpp",
     r"hora status": "running job",
     r"horovodrun": "horovodrun",

@@ -1,0 +1,11 @@
+# Sourced by the scripts that create conda environments.
+
+# The newest Python of conda-forge that the newest supported PyTorch has wheels for.
+NEWEST_PYTHON=3.15
+
+if ! conda=$(type -P micromamba || type -P mamba || type -P conda); then
+  echo "$0: micromamba, mamba or conda is needed. Install one of them, and put it on PATH" >&2
+  exit 1
+fi
+# The command that creates an environment. Append the folder and the packages.
+conda_create=("$conda" create --quiet --yes --override-channels --channel conda-forge --prefix)
