@@ -44,7 +44,7 @@ PAGES = {
     "optimizer": ("Optimizer", (
         ("Distributed optimizer", "hora.torch", "DistributedOptimizer"),
         ("Strategies", "hora.torch",
-         "Strategy AllReduce ShardedUpdate LocalSGD Gossip ParameterServer"),
+         "Strategy StrategyReducer AllReduce ShardedUpdate LocalSGD Gossip ParameterServer"),
         ("Codecs", "hora.torch",
          "Compression Compressor Codec FP16 BF16 Int8 Int4 OneBit TopK PowerSGD"),
         ("Compression for DDP", "hora.torch.distributed", "compress_gradients"),

@@ -126,7 +126,7 @@ if TYPE_CHECKING:
     from hora.torch.objects import allgather_object, broadcast_object, metric_average
     from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
     from hora.torch.optimizer.learning_rate import scale_lr, warmup
-    from hora.torch.optimizer.strategy import AllReduce, Strategy
+    from hora.torch.optimizer.strategy import AllReduce, Strategy, StrategyReducer
     from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
     from hora.torch.sync_batch_norm import SyncBatchNorm, convert_sync_batchnorm
 
@@ -178,6 +178,7 @@ __all__ = [
     "ShutDownError",
     "StallError",
     "Strategy",
+    "StrategyReducer",
     "Sum",
     "SyncBatchNorm",
     "TopK",
@@ -272,7 +273,7 @@ _MODULES = {
     "hora.torch.objects": ("allgather_object", "broadcast_object", "metric_average"),
     "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),
     "hora.torch.optimizer.learning_rate": ("scale_lr", "warmup"),
-    "hora.torch.optimizer.strategy": ("AllReduce", "Strategy"),
+    "hora.torch.optimizer.strategy": ("AllReduce", "Strategy", "StrategyReducer"),
     "hora.torch.state": ("broadcast_optimizer_state", "broadcast_parameters"),
     "hora.torch.sync_batch_norm": ("SyncBatchNorm", "convert_sync_batchnorm"),
 }

@@ -107,7 +107,7 @@ def broadcast_optimizer_state(
     if runtime.rank() != root_rank or "hvd" in received:
         load_optimizer_state(optimizer, received)
     if isinstance(optimizer, DistributedOptimizer):
-        optimizer.fill_in_gradients()
+        optimizer._after_broadcast()
 
 
 def _named_entries(params: Any) -> Iterator[tuple[str, Any]]:

@@ -24,6 +24,7 @@ from hora.torch.operations.barriers import during_join_hooks
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import start_each
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, reject_synchronize
 
@@ -58,6 +59,7 @@ class Gossip(Strategy):
         overlap: Run each round during the following steps; apply its result before the next round.
     """
 
+    reducer: GradientReducer
     own = frozenset({"exchange"})
 
     def __init__(

@@ -12,6 +12,7 @@ from hora.errors import UsageError
 from hora.torch.algorithms.catch_up import adopt_leader
 from hora.torch.algorithms.synced_parameters import MakeOptimizer, SyncedParameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options, reject_synchronize
 
 __all__ = ["LocalSGD"]
@@ -40,6 +41,8 @@ class LocalSGD(Strategy):
             parts are exchanged at different steps to spread the network load.
         warmup: The number of initial steps that each end in a full exchange, without ``outer``.
     """
+
+    reducer: GradientReducer
 
     def __init__(
         self,

@@ -25,6 +25,7 @@ from hora.torch.algorithms.tensor_values import is_finite
 from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.partial_step import has_original_step
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.step_hooks import has_step_hooks
 from hora.torch.optimizer.strategy import Strategy, reject_synchronize
@@ -52,6 +53,7 @@ class ParameterServer(Strategy):
         damp: Scale a push down if its rank has missed more updates than there are other ranks.
     """
 
+    reducer: GradientReducer
     takes_gradients = True
     has_local_state = False
 

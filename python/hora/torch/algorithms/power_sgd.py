@@ -14,6 +14,7 @@ from hora.torch.operations.allreduces import Average, Sum
 from hora.torch.operations.tensor_lists import multiply_all
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.error_feedback import average_residuals
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import MeanWeight
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
@@ -46,6 +47,7 @@ class PowerSGD(Strategy):
         warmup: The number of initial steps without compression.
     """
 
+    reducer: GradientReducer
     reduces_gradients = True
     has_local_state = False
     own = frozenset({"errors"})

@@ -829,6 +829,29 @@ class DistributedOptimizer(WrappedOptimizer):
 
     # --- for elastic states ----------------------------------------------------------------------
 
+    def _before_commit(self) -> None:
+        """Waits for the gradients that are being reduced."""
+        if self._reducer.pending:
+            self._require_gradients("commit() before step()")
+            self._finish_reduction()
+
+    def _aliasing_state(self) -> AbstractContextManager[None]:
+        """Returns a context in which ``state_dict`` need not protect shared state by copying it."""
+        return self._strategy.aliasing_state()
+
+    def _rank_local_keys(self) -> frozenset[str]:
+        """Returns the keys of the strategy's state that a new rank must not copy."""
+        return self._strategy.own
+
+    def _after_broadcast(self) -> None:
+        """Fills in the missing gradients, as Horovod's broadcast of the state does."""
+        self.fill_in_gradients()
+
+    def _allocate_views(self) -> None:
+        """Allocates the gradient views of the present group. Collective if there are any."""
+        self._renew_views()
+        self._reducer.allocate_views()
+
     def _discard_step(self) -> None:
         """Forgets the step in progress, except for the gradients. Works after a rank has failed."""
         self._reducer.discard()
@@ -880,6 +903,8 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._views_in != _verified.reset_count:
             self._views_in = _verified.reset_count
             self._reducer.renew_views()
+
+    # --- copies -----------------------------------------------------------------------------------
 
     def __getstate__(self) -> dict[str, Any]:
         return {

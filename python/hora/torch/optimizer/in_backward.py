@@ -14,6 +14,7 @@ from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, restricted_copy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
 _BUCKET_BYTES = 4 << 20  # amortizes the cost of an operation, yet is small relative to a model
@@ -39,6 +40,7 @@ class InBackward(Strategy):
     do not work. If a backward pass fails midway, some parameters have already been updated.
     """
 
+    reducer: GradientReducer
     frees_gradients = "step_in_backward=True"
     has_local_state = False
 

@@ -3,18 +3,61 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import torch
 
 from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["AllReduce", "Strategy", "refuse_gradient_options", "reject_synchronize"]
+__all__ = [
+    "AllReduce",
+    "Strategy",
+    "StrategyReducer",
+    "refuse_gradient_options",
+    "reject_synchronize",
+]
+
+
+class StrategyReducer(Protocol):
+    """The members of ``Strategy.reducer`` that a user-defined strategy may use."""
+
+    @property
+    def parameters(self) -> list[torch.Tensor]:
+        """The optimizer's parameters, including frozen ones, in the order of their addition."""
+
+    @property
+    def names(self) -> list[str]:
+        """The parameters' names, in the same order."""
+
+    @property
+    def names_by_parameter(self) -> dict[torch.Tensor, str]:
+        """The name of each parameter."""
+
+    @property
+    def prefix(self) -> str:
+        """A prefix for operation names that is unique to the optimizer, and equal on all ranks."""
+
+    @property
+    def weight(self) -> float | None:
+        """This rank's weight in averages; None while all ranks count equally."""
+
+    def set_weight(self, weight: float) -> None:
+        """Sets ``weight``. An invalid value raises on all ranks during the next average."""
+
+    def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
+        """Returns the parameters that require grad, each with a unique operation name."""
+
+    def combine(
+        self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None
+    ) -> None:
+        """Reduces named tensors in place, with the optimizer's op, compression and process set.
+
+        Blocks. ``weight`` overrides ``self.weight``.
+        """
 
 
 class _HasLocalState:
@@ -75,8 +118,7 @@ class Strategy:
         other_parameters: With ``updates_parameters``, the named parameters that the optimizer
             does not hold, such as frozen ones.
         optimizer: The wrapped optimizer.
-        reducer: Reduces tensors with the optimizer's op, compression and process set (``combine``),
-            and knows the parameters' names (``named_parameters``).
+        reducer: A ``StrategyReducer``, which reduces tensors and knows the parameters' names.
     """
 
     reduces_gradients = False
@@ -89,12 +131,12 @@ class Strategy:
     own: frozenset[str] = frozenset()
     other_parameters: Sequence[tuple[str, torch.Tensor]] = ()
     optimizer: torch.optim.Optimizer
-    reducer: GradientReducer
+    reducer: StrategyReducer
 
     def attach(
         self,
         optimizer: torch.optim.Optimizer,
-        reducer: GradientReducer,
+        reducer: StrategyReducer,
         settings: OptimizerSettings,
     ) -> None:
         """Binds the strategy to an optimizer. Raises ``UsageError`` for unsupported settings."""

@@ -43,6 +43,7 @@ from hora.torch.optimizer.partial_step import (
     step_on,
     step_on_all,
 )
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.strategy import Strategy
 
@@ -72,6 +73,7 @@ class ShardedUpdate(Strategy):
     several hosts, compression or weights, an allreduce precedes the sharded step.
     """
 
+    reducer: GradientReducer
     reduces_gradients = True
     calls_closure = True
     has_local_state = False

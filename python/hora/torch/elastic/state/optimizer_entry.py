@@ -143,13 +143,11 @@ class DistributedOptimizerEntry(OptimizerEntry):
 
     def before_capture(self) -> None:
         """Waits for the gradients that are being reduced."""
-        if self.value._reducer.pending:
-            self.value._require_gradients("commit() before step()")
-            self.value._finish_reduction()
+        self.value._before_commit()
 
     def capture(self) -> tuple[Any, Extra]:
         """Adds the process set and the count of backward passes."""
-        with self.value._strategy.aliasing_state():
+        with self.value._aliasing_state():
             state, extra = super().capture()
         process_set = self.value.process_set
         extra["ranks"] = None if process_set.process_set_id == 0 else process_set.ranks
@@ -186,16 +184,15 @@ class DistributedOptimizerEntry(OptimizerEntry):
         if "hvd_errors" in state:
             state["hvd_errors"] = state["hvd_errors"] | {"errors": {}}
         if "hvd" in state:
-            own = self.value._strategy.own
+            own = self.value._rank_local_keys()
             state["hvd"] = {key: item for key, item in state["hvd"].items() if key not in own}
         self.load(state, extra)
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Broadcasts the state and fills in gradients, as ``broadcast_optimizer_state`` does."""
         super().broadcast(root, process_set, share)
-        self.value.fill_in_gradients()
+        self.value._after_broadcast()
 
     def after_sync(self) -> None:
         """Allocates the gradient views, which belong to one group."""
-        self.value._renew_views()
-        self.value._reducer.allocate_views()
+        self.value._allocate_views()

@@ -106,13 +106,13 @@ class GradientReducer:
         self._custom = None if custom is None else weak_callback(custom)
         self._step = StepPhase()
         self._overlap = OverlapPolicy(
-            overlaps, encoding, has_views=has_views, has_listener=listener is not None
+            overlaps, encoding, has_views=has_views, has_listener=self._has_listener
         )
         settings = HookSettings(
             is_active=active,
             passes=passes,
-            counts_passes=custom is None,
-            bucket_bytes=bucket_cap_mb * 2**20 if listener is None and custom is None else None,
+            counts_passes=not self.is_custom,
+            bucket_bytes=bucket_cap_mb * 2**20 if self._is_plain else None,
             has_views=has_views and active,
             on_first_pass=weak_callback(self._on_first_pass),
             on_first_ready=weak_callback(self._on_first_ready),
@@ -125,7 +125,7 @@ class GradientReducer:
         self.feedback = ErrorFeedback(encoding.process_set, encoding.sent)
         # A listener waits for one group at a time, so its ranks could not agree on the layouts.
         self._reductions = Reductions(
-            self._tracked, encoding, self.feedback, keeps_layouts=listener is None
+            self._tracked, encoding, self.feedback, keeps_layouts=not self._has_listener
         )
         self._results = KeptResults(self._tracked, self._step)
         self._buckets = BucketAgreement(self._tracked, self._reductions, encoding.process_set)
@@ -184,8 +184,7 @@ class GradientReducer:
 
         ``sparse_dim`` is the sparse dimension count of its gradients; 0 means dense or unknown.
         """
-        has_callback = self._listener is not None or self._custom is not None
-        may_be_direct = self.weight is None and not (has_callback or race_check.ENABLED)
+        may_be_direct = self.weight is None and self._is_plain and not race_check.ENABLED
         self._tracked.add(name, parameter, sparse_dim, may_be_direct)
 
     def replace(self, index: int, parameter: torch.Tensor) -> None:
@@ -196,7 +195,7 @@ class GradientReducer:
         state = self._tracked.states[index]
         if self.pending and self._overlap.is_in_place(state):
             self.assign_names()
-            if self._listener is not None:
+            if self._has_listener:
                 for group in self._tracked.groups:
                     self.submit_group(group)
                     self.end_group(group)
@@ -254,6 +253,16 @@ class GradientReducer:
         return self._custom is not None
 
     @property
+    def _has_listener(self) -> bool:
+        """Whether a strategy receives the ready gradients, and submits them itself."""
+        return self._listener is not None
+
+    @property
+    def _is_plain(self) -> bool:
+        """Whether this class starts all reductions."""
+        return not (self._has_listener or self.is_custom)
+
+    @property
     def overlaps(self) -> bool | None:
         """Whether the hooks send gradients after ``update_overlap``; None selects the default."""
         return self._overlap.requested
@@ -264,7 +273,7 @@ class GradientReducer:
 
     def update_overlap(self) -> None:
         """Decides whether the hooks send gradients. All ranks call it between the same votes."""
-        if self._listener is None and self._custom is None:
+        if self._is_plain:
             self._overlap.update(self._tracked.states)
             self._tracked.update_routes(self._tracked.states)
             self._vote = _BEFORE_FIRST_VOTE
@@ -286,7 +295,8 @@ class GradientReducer:
             raise UsageError("set_weight() requires op=Average")
         weight = float(weight)
         if weight != self.weight:
-            self._before_change("set_weight()")
+            self._reject_change_in_flight("set_weight()")
+            self._reductions.abandon()
         self.weight = weight
 
     @property
@@ -302,10 +312,10 @@ class GradientReducer:
 
     def set_passes(self, passes: int) -> None:
         """Sets the number of backward passes per reduction, effective immediately."""
-        self._before_change("set_backward_passes_per_step()")
+        self._reject_change_in_flight("set_backward_passes_per_step()")
         self._tracked.settings.passes = passes
         self._tracked.configure()
-        self._reductions.reset()
+        self._abandon_passes()
 
     def guard_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Makes the wrapped optimizer reject the steps of a loop that never reduces."""
@@ -404,17 +414,6 @@ class GradientReducer:
         self._results.forget()
         self._warnings.forget_result()
 
-    def before_zero_grad(self) -> None:
-        """Forgets the backward passes, and takes over shared parameters."""
-        if self._step.phase in LOCAL_PHASES:
-            self._before_change("zero_grad()")
-            self._set_step_guard(self.pending)
-            self._reads.stop()
-            self._reductions.reset()
-        if self._tracked.is_suspended:
-            self._tracked.claim()
-        self._tracked.register_hooks()
-
     def after_zero_grad(self) -> None:
         """Records that the optimizer has cleared the gradients."""
         self._results.on_zero_grad()
@@ -428,11 +427,9 @@ class GradientReducer:
         self._reductions.abandon()
         self.feedback.load_state_dict(state)
 
-    def _before_change(self, call: str) -> None:
-        """Makes the copies in flight stale. Raises ``UsageError`` for reductions in place."""
+    def _reject_change_in_flight(self, call: str) -> None:
         if self.is_pending_in_place:
-            raise in_flight_error(call, has_listener=self._listener is not None)
-        self._reductions.abandon()
+            raise in_flight_error(call, has_listener=self._has_listener)
 
     def fill_in(self) -> None:
         """Sets missing gradients to zeros, as ``finish`` would."""
@@ -441,16 +438,6 @@ class GradientReducer:
                 state.gradient_to_reduce()
         if self._step.phase in IDLE_PHASES:
             self._tracked.records.remember()
-
-    def discard(self) -> None:
-        """Ignores the results and errors of the reductions in flight, and starts a new step."""
-        self._reads.stop()
-        self._reductions.abandon()
-        with suppress(HoraError):
-            self._reductions.discard_in_place()
-        self._reductions.reset()
-        self._results.forget()
-        self._step.advance(Event.DISCARD)
 
     def step_state(self) -> dict[str, Any]:
         """Returns the progress within a step that has no pending gradients, as plain data."""
@@ -550,16 +537,6 @@ class GradientReducer:
         """Ends a reduction that the strategy performs itself, instead of ``finish``."""
         self._end_reduction()
 
-    def _end_reduction(self) -> None:
-        self._step.advance(Event.REDUCTION)
-        self._set_step_guard(False)
-        self._track_new_results()
-        self._reductions.forget_factor()
-        self._reductions.reset()
-        self._tracked.register_hooks()
-        self._tracked.records.remember()
-        self._warnings.after_reduction()
-
     def _track_new_results(self) -> None:
         self._results.forget()
         if self._vote.place < Place.STEP:  # otherwise all ranks apply them at once
@@ -586,7 +563,7 @@ class GradientReducer:
         if decision in (Decision.SKIP, Decision.RAISE_DIVERGED):
             if is_stale:
                 self._vote_on_parameters()
-                self._reductions.reset()
+                self._reductions.reset()  # no reduction follows that would use this vote
             return decision, frozenset()
         if not is_due:
             self._tracked.separate_gradients()
@@ -633,7 +610,7 @@ class GradientReducer:
             try:
                 if self._custom is not None:
                     self._custom(self._reductions.start_sparse())
-                elif self._listener is None:
+                elif self._is_plain:
                     if self._vote.needs_buckets:
                         self._buckets.agree()
                     self._reductions.start_remaining()
@@ -654,13 +631,65 @@ class GradientReducer:
         is_here = index in self._results.find().discarded
         return discarded_result_error(self._tracked.states[index].name, is_here=is_here)
 
-    def _fail(self) -> None:
-        self._results.forget()
+    # --- the ways in which backward passes end ---------------------------------------------------
+
+    def _end_reduction(self) -> None:
+        """Follows the delivery of all results, so nothing is in flight or needs to be abandoned."""
+        self._step.advance(Event.REDUCTION)
+        self._set_step_guard(False)
+        self._track_new_results()
         self._reductions.forget_factor()
-        self._reductions.abandon()
         self._reductions.reset()
+        self._tracked.register_hooks()  # the next pass may come without zero_grad()
+        self._tracked.records.remember()
+        self._warnings.after_reduction()
+
+    def _fail(self) -> None:
+        """Follows a failed reduction. The gradients count as local, so the step guard stays."""
+        self._results.forget()
+        self._reductions.forget_factor()  # all ranks have joined its exchange, or none can
+        self._abandon_passes()
         self._tracked.register_hooks()
         self._step.advance(Event.FAILURE)
+
+    def discard(self) -> None:
+        """Ignores the results and errors of the reductions in flight, and starts a new step.
+
+        It waits for the reductions in place, because the caller may overwrite the gradients.
+        """
+        self._reads.stop()
+        self._abandon_passes(waits=True)
+        self._results.forget()
+        self._step.advance(Event.DISCARD)
+
+    def before_zero_grad(self) -> None:
+        """Forgets the backward passes, and takes over shared parameters.
+
+        One rank may call it alone, so it waits for nothing. ``after_zero_grad`` updates the phase
+        and the results, once the wrapped optimizer has cleared the gradients.
+        """
+        if self._step.phase in LOCAL_PHASES:
+            self._reject_change_in_flight("zero_grad()")
+            self._set_step_guard(self.pending)  # the loop may be stepping the wrapped optimizer
+            self._reads.stop()
+            self._abandon_passes()
+        if self._tracked.is_suspended:
+            self._tracked.claim()
+        self._tracked.register_hooks()
+
+    def _on_suspend(self) -> None:
+        """Yields the gradients to another reducer. They stay local, so the phase continues."""
+        self._set_step_guard(False)
+        if self.pending and not self._tracked.has_in_place_hook:  # only copies can be repeated
+            self._abandon_passes()
+
+    def _abandon_passes(self, *, waits: bool = False) -> None:
+        """Makes the copies in flight stale, and counts the backward passes from 0 again."""
+        self._reductions.abandon()
+        if waits:
+            with suppress(HoraError):
+                self._reductions.discard_in_place()
+        self._reductions.reset()
 
     # --- hooks -----------------------------------------------------------------------------------
 
@@ -691,16 +720,10 @@ class GradientReducer:
         state = self._tracked.states[index]
         if state.overlap == Overlap.IN_PLACE:
             passes = self._tracked.settings.passes
-            raise further_pass_error(state.name, passes, has_listener=self._listener is not None)
+            raise further_pass_error(state.name, passes, has_listener=self._has_listener)
         if state.overlap == Overlap.COPY:
             self._reductions.abandon()
         self._set_step_guard(True)
-
-    def _on_suspend(self) -> None:
-        self._set_step_guard(False)
-        if self.pending and not self._tracked.has_in_place_hook:  # the other reducer changes them
-            self._reductions.abandon()
-            self._reductions.reset()
 
     def _set_step_guard(self, is_enabled: bool) -> None:
         if self._step_guard is not None:
