@@ -42,7 +42,7 @@ PAGES = {
         ("Compiled graphs", "hora.torch.operations.compiled", ""),
     )),
     "optimizer": ("Optimizer", (
-        ("Distributed optimizer", "hora.torch", "DistributedOptimizer"),
+        ("Distributed optimizer", "hora.torch", "wrap_optimizer DistributedOptimizer"),
         ("Strategies", "hora.torch",
          "Strategy StrategyReducer AllReduce ShardedUpdate LocalSGD Gossip ParameterServer"),
         ("Codecs", "hora.torch",

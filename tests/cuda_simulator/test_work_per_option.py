@@ -14,7 +14,13 @@ pytestmark = pytest.mark.timeout(330)
 
 # The gradient of each of the three ranks is its rank, and its weight is one more.
 WEIGHTED_MEAN = (0 * 1 + 1 * 2 + 2 * 3) / 6
-EXPECTED_GRADIENTS = {"sum": 3, "accumulation": 2, "assigned gradients": 0.5, "clipping": 0.5}
+EXPECTED_GRADIENTS = {
+    "sum": 3,
+    "accumulation": 2,
+    "assigned gradients": 0.5,
+    "clipping": 0.5,
+    "wrap_optimizer": 0.5,
+}
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +45,6 @@ def test_work_does_not_grow_with_the_number_of_gradients(report, option):
     if option == "groups":  # two groups share their call if they are ready together
         assert many["work"].pop("nccl_calls") <= 2 and few["work"].pop("nccl_calls") <= 2
     else:
-        assert many["work"]["nccl_calls"] == 1
+        assert many["work"]["nccl_calls"] == 1 + OPTIONS[option].undeclared_passes
     assert many["work"] == few["work"]
     assert many["work"]["host_waits"] == (1 if option == "assigned gradients" else 0)

@@ -44,6 +44,8 @@ WITHOUT_LAUNCH = frozenset(
 @dataclass(frozen=True)
 class Option:
     arguments: dict = field(default_factory=dict)  # of DistributedOptimizer
+    uses_wrap_optimizer: bool = False
+    undeclared_passes: int = 0
     has_weight: bool = False
     is_deterministic: bool = False
     is_graph: bool = False  # a CUDA graph keeps the tensors in which it returns the gradients
@@ -67,6 +69,9 @@ OPTIONS = {
     "CUDA graph": Option(is_graph=True),
     "assigned gradients": Option(assigns=True),
     "clipping": Option(clips=True),
+    "wrap_optimizer": Option(uses_wrap_optimizer=True, clips=True),
+    "wrap_optimizer, weights": Option(uses_wrap_optimizer=True, has_weight=True),
+    "wrap_optimizer, two passes": Option(uses_wrap_optimizer=True, undeclared_passes=1, clips=True),
     "fp16": Option(FP16),
     "bf16": Option({"compression": hvd.Compression.bf16}),
     "channels last": Option(memory_format=torch.channels_last),
@@ -99,7 +104,10 @@ class Training:
         ]
         self.outputs = [torch.zeros_like(each) for each in self.parameters if option.is_graph]
         self.optimizer = torch.optim.SGD(self.parameters, lr=0.0)
-        if is_wrapped:
+        if is_wrapped and option.uses_wrap_optimizer:
+            model = torch.nn.Module()
+            self.optimizer = hvd.wrap_optimizer(self.optimizer, model, check_replicas=False)
+        elif is_wrapped:
             self.optimizer = hvd.DistributedOptimizer(
                 self.optimizer, check_replicas=False, **option.arguments
             )
@@ -115,9 +123,12 @@ class Training:
         optimizer.zero_grad()
         if option.has_weight and self.is_wrapped:
             optimizer.set_weight(1 + hvd.rank())
-        for _ in range(option.arguments.get("backward_passes_per_step", 1)):
+        for _ in range(
+            option.arguments.get("backward_passes_per_step", 1) + option.undeclared_passes
+        ):
             Backward.apply(self.make_gradients, *self.parameters).backward()
         synchronizes = self.is_wrapped and (option.assigns or option.clips)
+        synchronizes &= not option.uses_wrap_optimizer
         if synchronizes:
             optimizer.synchronize()
         for parameter in self.parameters:

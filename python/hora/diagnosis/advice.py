@@ -6,6 +6,7 @@ from hora._internal.message_text import ranks_text
 from hora.diagnosis.call_site import (
     DATA_LOADER,
     NEW_GROUP,
+    ends_backward_pass,
     is_in_ddp_forward,
     known_call,
     program_frames,
@@ -29,6 +30,10 @@ OPTIMIZER_READ_REMEDY = (
     "pass, and so does a method that the wrapped optimizer's class adds. Do that on all ranks, or "
     "read the local gradients through model.parameters()."
 )
+BACKWARD_PASS_REMEDY = (
+    "With wrap_optimizer, all ranks must make the same backward passes. Put a pass that only some "
+    "ranks make inside optimizer.no_sync(). A rank without data calls set_weight(0) or hvd.join()."
+)
 _REMEDIES = {
     NEW_GROUP: NEW_GROUP_REMEDY,
     DATA_LOADER: "Check its dataset and the workers of its loader.",
@@ -43,6 +48,8 @@ def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cyc
     if is_read or (is_cycle and reads_through_optimizer(late.stack)):
         reader = waiter if is_read else late
         return f"Rank {reader.rank} reads through its optimizer. {OPTIMIZER_READ_REMEDY}"
+    if is_cycle and ends_backward_pass(waiter.stack) != ends_backward_pass(late.stack):
+        return f"{advice} {BACKWARD_PASS_REMEDY}".lstrip()
     is_forward = is_in_ddp_forward(waiter.stack) and not reduces_gradients(late.stack)
     return f"{advice} {DDP_FORWARD_REMEDY}".lstrip() if is_forward and is_cycle else advice
 

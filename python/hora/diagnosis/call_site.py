@@ -22,6 +22,7 @@ _OPTIMIZER_READ = re.compile(
     r'/hora/torch/optimizer/distributed_optimizer\.py", line \d+ in _reduce_for_reader$',
     re.MULTILINE,
 )
+_PASS_REDUCTION = re.compile(r'/hora/torch/optimizer/backward/passes\.py", line \d+ in _end\b')
 # The calls that users know by name. The patterns match "file:function".
 _KNOWN_CALLS = {
     DATA_LOADER: re.compile(r"/torch/utils/data/dataloader\.py:"),
@@ -112,6 +113,11 @@ def reduces_gradients(stack: str) -> bool:
 def reads_through_optimizer(stack: str) -> bool:
     """Returns whether the stack reduces gradients because the script reads them."""
     return _OPTIMIZER_READ.search(stack) is not None
+
+
+def ends_backward_pass(stack: str) -> bool:
+    """Returns whether the stack is in the reduction with which ``wrap_optimizer`` ends a pass."""
+    return _PASS_REDUCTION.search(stack) is not None
 
 
 def is_in_ddp_forward(stack: str) -> bool:

@@ -18,8 +18,18 @@ from typing import NamedTuple
 from hora import _core
 from hora._internal.message_text import escape
 from hora._internal.stack_trace import frames_of_main_thread
-from hora.diagnosis.advice import DDP_FORWARD_REMEDY, OPTIMIZER_READ_REMEDY, uneven_batches
-from hora.diagnosis.call_site import is_in_ddp_forward, reads_through_optimizer, reduces_gradients
+from hora.diagnosis.advice import (
+    BACKWARD_PASS_REMEDY,
+    DDP_FORWARD_REMEDY,
+    OPTIMIZER_READ_REMEDY,
+    uneven_batches,
+)
+from hora.diagnosis.call_site import (
+    ends_backward_pass,
+    is_in_ddp_forward,
+    reads_through_optimizer,
+    reduces_gradients,
+)
 from hora.diagnosis.collect import collect_reports
 from hora.diagnosis.elastic_stalls import elastic_stalls
 from hora.diagnosis.report import Pending, Report, own_report
@@ -111,6 +121,8 @@ def explain_failure(message: str, is_mismatch: bool) -> str:
         )
     if is_forward:
         advice += f" {DDP_FORWARD_REMEDY}"
+    if ends_backward_pass(stack):
+        advice += f" {BACKWARD_PASS_REMEDY}"
     if reads_through_optimizer(stack):
         advice += f" {OPTIMIZER_READ_REMEDY}"
     return f"{message.removesuffix('.')}. {advice}"

@@ -21,6 +21,7 @@ from hora.process_sets import AGREEMENT
 _POLL_INTERVAL_S = 0.1
 _REQUEST_TIMEOUT_S = 2.0
 _VALUE_TTL_S = 30 * 86400.0  # the values end with their group
+_OUTSIDE = [-1] * 3  # the numbers of a rank that is not in an elastic call
 
 
 class Setup(NamedTuple):
@@ -32,27 +33,46 @@ class Setup(NamedTuple):
 
 def gather_on_arrival(numbers: Sequence[int], setup: Setup | None) -> list[list[int]]:
     """Returns the ``numbers`` of all ranks. Meanwhile, runs what they wait for of ``setup``."""
+    attempt = 0
+    while True:
+        handle, wait = _start_arrival(numbers)
+        has_run_callbacks = setup is not None and _match_setup(handle, setup, attempt)
+        try:
+            if _OUTSIDE not in (gathered := wait()):
+                return gathered
+        except MismatchError:  # a new process has called join(), which fails an allgather
+            if setup is None:
+                raise
+            if not has_run_callbacks:
+                setup.run_callbacks()
+            has_run_callbacks = True
+        setup = None if has_run_callbacks else setup
+        attempt += 1
+
+
+def are_all_outside() -> bool:
+    """Returns whether all ranks make this call. The others answer it in ``gather_on_arrival``."""
+    _, wait = _start_arrival(_OUTSIDE)
+    return all(numbers == _OUTSIDE for numbers in wait())
+
+
+def _start_arrival(numbers: Sequence[int]) -> tuple[_core.Handle, Callable[[], list[list[int]]]]:
     import numpy
 
     rows = [numpy.array([numbers], numpy.int64)]
     handle = numpy_ops.submit("allgather", ARRIVAL, _core.Options(_core.ALLGATHER), rows)
-    has_run_callbacks = setup is not None and _match_setup(handle, setup)
-    try:
+
+    def wait() -> list[list[int]]:
         gathered: Any = numpy_ops.wait_gathered(handle, rows)[0][0]
-    except MismatchError:  # a new process has called join(), which fails an allgather
-        if setup is None:
-            raise
-    else:
         return list(gathered.tolist())
-    if not has_run_callbacks:
-        setup.run_callbacks()
-    return gather_on_arrival(numbers, None)
+
+    return handle, wait
 
 
-def _match_setup(arrival: _core.Handle, setup: Setup) -> bool:
+def _match_setup(arrival: _core.Handle, setup: Setup, attempt: int) -> bool:
     """Returns True after running the callbacks, or False if ``arrival`` has not needed them."""
     step = 0
-    while name := _next_setup_collective(arrival, f"setup collective {step}"):
+    while name := _next_setup_collective(arrival, f"setup collective {attempt}.{step}"):
         if name != AGREEMENT or not setup.add_next_sets():
             setup.run_callbacks()
             return True

@@ -1,15 +1,13 @@
 """Horovod's API for PyTorch: ``import hora.torch as hvd``.
 
 Every rank runs the same script. ``init()`` joins the group, collectives combine the tensors of all
-ranks, and ``DistributedOptimizer`` averages gradients while the backward pass is still running:
+ranks, and ``wrap_optimizer`` averages gradients while the backward pass is still running:
 
     import hora.torch as hvd
 
     hvd.init()
     loader = hvd.DistributedDataLoader(dataset, batch_size=64 // hvd.size())
-    optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
-    hvd.broadcast_parameters(model, root_rank=0)
-    hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
 
 Start it with ``horarun -np 4 python train.py``.
 """
@@ -129,6 +127,7 @@ if TYPE_CHECKING:
     from hora.torch.optimizer.strategy import AllReduce, Strategy, StrategyReducer
     from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
     from hora.torch.sync_batch_norm import SyncBatchNorm, convert_sync_batchnorm
+    from hora.torch.wrap import wrap_optimizer
 
 # Rebinds the name to the function; the imports above bound it to the module hora.torch.metrics.
 metrics = introspection.metrics
@@ -254,6 +253,7 @@ __all__ = [
     "symmetric_empty",
     "synchronize",
     "warmup",
+    "wrap_optimizer",
 ]
 
 
@@ -276,6 +276,7 @@ _MODULES = {
     "hora.torch.optimizer.strategy": ("AllReduce", "Strategy", "StrategyReducer"),
     "hora.torch.state": ("broadcast_optimizer_state", "broadcast_parameters"),
     "hora.torch.sync_batch_norm": ("SyncBatchNorm", "convert_sync_batchnorm"),
+    "hora.torch.wrap": ("wrap_optimizer",),
 }
 
 runtime.add_init_hook(order_launches_of_job)

@@ -83,7 +83,7 @@ def broadcast_optimizer_state(
     Works with every optimizer in ``torch.optim``, including on ranks that have no state yet.
     Numbers remain numbers and tensors keep their dtype. No step is taken, so parameters, step
     counts and gradients are unaffected, except that a ``DistributedOptimizer`` fills in missing
-    gradients with zeros, as in Horovod.
+    gradients with zeros, as in Horovod, unless it comes from ``wrap_optimizer``.
 
     Args:
         optimizer: Must hold parameters of the same shapes, in the same order, on all ranks.

@@ -134,6 +134,7 @@ NAMES = {
         "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
+        "torch.autograd": "_engine_run_backward",
         "torch.autograd.Variable": "_execution_engine.queue_callback",
         "torch.cuda": "_sleep",
         "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",

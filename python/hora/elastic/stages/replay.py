@@ -23,7 +23,7 @@ from hora.core.ops import (
     load_sequence_counters,
     reset_count,
 )
-from hora.elastic.arrival import Setup, gather_on_arrival
+from hora.elastic.arrival import Setup, are_all_outside, gather_on_arrival
 from hora.elastic.references import array_bytes
 from hora.elastic.stages.log import Call, Record, StageLog
 from hora.elastic.stages.plan import Jump, Report, Skip, plan_catch_up
@@ -31,7 +31,9 @@ from hora.elastic.stages.recorder import StageRecorder
 from hora.errors import UsageError
 from hora.frameworks.objects import allgather_object, broadcast_bytes
 from hora.membership import detect
+from hora.membership.root_cause import RANK_LOST
 from hora.probes.cgroup import available_memory, memory_limit
+from hora.process_sets import ProcessSet, global_process_set
 
 _NAME = "hora.elastic.stages"  # the prefix of the names of the collectives
 _LIMIT = "HORA_STAGE_MEMORY_BYTES"
@@ -101,6 +103,25 @@ class Stages:
         finally:
             group, count = self._collectives
             self._collectives = group, count + count_collectives() - before
+
+    def run_if_together(self, broadcast: Callable[[], None], process_set: ProcessSet) -> None:
+        """Runs a broadcast, unless the next elastic call must synchronize the state instead.
+
+        That is the case in a new process, for which the other ranks already wait in that call.
+        """
+        if self._depth or not detect.session.may_replace_ranks():
+            broadcast()
+        elif process_set != global_process_set:  # the ranks outside the set would not answer
+            if not detect.is_elastic():
+                broadcast()
+        else:
+            try:
+                with self.optional_collectives():
+                    if are_all_outside():
+                        broadcast()
+            except RANK_LOST:
+                if not detect.is_elastic():
+                    raise
 
     def add_obstacle(self, reason: str) -> None:
         """Records that a process which skips the current stage cannot run the later ones."""

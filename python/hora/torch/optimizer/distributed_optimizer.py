@@ -52,7 +52,7 @@ from hora.torch.optimizer.parameter_names import (
 from hora.torch.optimizer.partial_step import VERIFIED, eager, is_compiling
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
-from hora.torch.optimizer.reducer.encoding import CompressionOption
+from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.phase import Phase
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -77,12 +77,14 @@ class _CallFlags:
     """The context of the current call. Assigning an attribute of the proxy is much slower."""
 
     step_reduces: bool = True  # False inside skip_synchronize()
-    is_reducing: bool = False  # _finish_reduction is running
+    is_reducing: bool = False  # _reduce_once is running
     is_guarded: bool = False  # the groups hold GuardedParameters
 
 
 class DistributedOptimizer(WrappedOptimizer):
     """Wraps an optimizer so that ``step`` uses gradients reduced over all ranks.
+
+    This class has Horovod's semantics. A new script is simpler with ``wrap_optimizer``.
 
     Every rank must take part in every step. The first step verifies that all ranks have the same
     parameters under the same names. Parameters that all ranks replace, add or remove in
@@ -265,7 +267,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._views_in = _verified.reset_count
         has_listener = type(strategy).grad_ready is not Strategy.grad_ready
         is_custom = type(strategy).custom_reduce is not Strategy.custom_reduce
-        self._reducer = GradientReducer(
+        self._reducer = self._new_reducer(
             lambda: prefix or f"DistributedOptimizer.{_constructed.next(set_id)}.",
             encoding,
             checked_passes(settings.passes),
@@ -287,6 +289,12 @@ class DistributedOptimizer(WrappedOptimizer):
         self._strategy.attach(self._inner, self._reducer, settings)
         if self._is_member:
             self._reducer.claim()
+
+    def _new_reducer(
+        self, prefix: Callable[[], str], encoding: GradientEncoding, passes: int, **options: Any
+    ) -> GradientReducer:
+        """Lets a subclass change the reducer's arguments."""
+        return GradientReducer(prefix, encoding, passes, **options)
 
     @property
     def compression(self) -> CompressionOption:
@@ -457,28 +465,29 @@ class DistributedOptimizer(WrappedOptimizer):
 
         With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
         """
+        self._reduce_once(place, for_step)
+        while not self._reducer.arrived:
+            self._reduce_once(place, for_step)
+
+    def _reduce_once(self, place: Place, for_step: bool) -> None:
+        """Takes part in one vote, and in the reduction that may follow it."""
         reducer = self._reducer
-        strategy = self._strategy
         self._flags.is_reducing = True
         try:
             self._sync_param_groups()
             self._catch_up()
             is_first = self._verify()
-            while True:
-                if stopwatch.is_running:
-                    with self._timing():
-                        is_due = self._reduce(place, for_step=False)
-                else:
-                    is_due = self._reduce(place, for_step)
-                if is_due and reducer.feedback.guard and reducer.codec:
-                    reducer.feedback.guard.observe(p.grad for p in parameters_of(self._inner))
-                if is_first:
-                    is_first = False
-                    self._select_codec()
-                if is_due and strategy.reduces_gradients:
-                    self._check_replicas()
-                if reducer.arrived:
-                    return
+            if stopwatch.is_running:
+                with self._timing():
+                    is_due = self._reduce(place, for_step=False)
+            else:
+                is_due = self._reduce(place, for_step)
+            if is_due and reducer.feedback.guard and reducer.codec:
+                reducer.feedback.guard.observe(p.grad for p in parameters_of(self._inner))
+            if is_first:
+                self._select_codec()
+            if is_due and self._strategy.reduces_gradients:
+                self._check_replicas()
         finally:
             self._flags.is_reducing = False
 

@@ -66,7 +66,7 @@ class ReplicaCheck:
         if self._pending is None:
             if self._is_aligned and self.steps & (self.steps - 1):
                 return
-            named = replicas()
+            named = [(name, tensor) for name, tensor in replicas() if not is_lazy(tensor)]
             self._pending = [name for name, _ in named], Checksums(tensor for _, tensor in named)
         names, checksums = self._pending
         total = checksums.total(wait=self.steps <= 2 or not self._is_aligned)
@@ -179,8 +179,8 @@ def _fingerprints(parameters: Sequence[torch.Tensor]) -> dict[int, str]:
 
 def _first_values(parameter: torch.Tensor) -> torch.Tensor | None:
     """Returns four values of the first row, which is repeated if it is shorter."""
-    values = parameter.detach()
-    if type(values) is not torch.Tensor or is_lazy(parameter) or values.numel() == 0:
+    values = parameter if is_lazy(parameter) else parameter.detach()
+    if type(values) is not torch.Tensor or values.numel() == 0:
         return None
     if not values.is_floating_point():
         return None

@@ -15,6 +15,7 @@ from support.jobs.waiting import wait_until
 WARM_UP = Path(__file__).with_name("warm_up_rank.py")
 SLOW_SETUP = Path(__file__).with_name("slow_setup_rank.py")
 OTHER_SETUP = Path(__file__).with_name("other_setup_rank.py")
+WRAPPED = Path(__file__).with_name("wrapped_rank.py")
 TIMEOUT_S = 120
 
 
@@ -43,6 +44,15 @@ def test_survivors_on_two_hosts_match_the_warm_up_step_of_a_new_rank(two, tmp_pa
     job = two.start("h1", two.horarun("-H", "h1:1,h2:2", "--min-np=3", "--spares=0", *script))
     out, err = job.communicate(timeout=TIMEOUT_S)
     assert (job.returncode, out.count("counted 3 ranks")) == (0, 3), err
+
+
+@pytest.mark.cpu_bound
+def test_new_rank_may_call_wrap_optimizer_outside_the_elastic_functions(tmp_path):
+    options = ["-np=2", "--min-np=2", "--spares=0", "--no-prefix"]
+    job = horarun(options, [str(WRAPPED), str(tmp_path)], tmp_path / "output")
+    assert job.exit_code == 0, job.output
+    assert len(list(tmp_path.glob("died in stage *"))) == 2
+    assert job.output.count("the weights are those of one process") == 2, job.output
 
 
 @contextmanager

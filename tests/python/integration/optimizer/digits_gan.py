@@ -1,4 +1,4 @@
-"""A GAN as tutorials write it. With "hora", it takes only the four steps of the README.
+"""A GAN as tutorials write it. With "hora", it takes only the usual steps of a Horovod script.
 
 Usage: digits_gan.py FOLDER hora|plain
 """

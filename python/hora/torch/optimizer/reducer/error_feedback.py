@@ -89,8 +89,15 @@ class ErrorFeedback:
             self._is_relative = True
             scale_residuals(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
 
+    @property
+    def has_saved(self) -> bool:
+        """Whether an operation can be undone."""
+        return bool(self._saved)
+
     def save(self, name: str) -> None:
-        """Copies the state of an operation that is about to start."""
+        """Copies the state of an operation that is about to start, unless there is a copy."""
+        if name in self._saved:
+            return
         full_name = f"{self._prefix}{name}"
         self._copies[name].save(id_of(self._process_set), full_name)
         self._saved[name] = self._sent[full_name]
@@ -102,6 +109,12 @@ class ErrorFeedback:
             self._sent[f"{self._prefix}{name}"] = self._saved.pop(name)
         if not self._saved:
             self.drop_saved()
+
+    def restore_residuals(self) -> None:
+        """Undoes all saved operations, except for ``sent``, so that one rank may do so alone."""
+        for name in self._saved:
+            self._copies[name].restore()
+        self.drop_saved()
 
     def drop_saved(self) -> None:
         """Makes the saved operations final. Their copies are reused in the next step."""

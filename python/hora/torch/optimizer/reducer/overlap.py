@@ -31,13 +31,14 @@ class OverlapPolicy:
         *,
         has_views: bool,
         has_listener: bool,
+        ends_with_pass: bool,
     ) -> None:
-        """With views or a listener, CPU gradients are reduced in place, like those on a GPU."""
+        """With any of these flags, CPU gradients are reduced in place, like those on a GPU."""
         self.requested = requested
         self.is_enabled = has_listener
         self._encoding = encoding
-        self._has_listener = has_listener
-        self._is_in_place = has_views or has_listener
+        self._owns_gradients = has_listener or ends_with_pass  # the script sees no local gradient
+        self._is_in_place = has_views or self._owns_gradients
         self._repetitions = 0
 
     def update(self, states: Sequence[ParameterState]) -> None:
@@ -59,7 +60,7 @@ class OverlapPolicy:
         """Returns what the parameter's hook sends."""
         if not self.is_enabled:
             return _core.Overlap.NONE
-        if self._has_listener or state.parameter.is_cuda:
+        if self._owns_gradients or state.parameter.is_cuda:
             return _core.Overlap.IN_PLACE
         if self._is_in_place:  # this takes the local gradient from the script, so it is no default
             return _core.Overlap.IN_PLACE if self.requested else _core.Overlap.NONE

@@ -17,6 +17,7 @@ from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.gradient_memory import are_all_cleared
 from hora.torch.optimizer.reducer.join_handler import JoinHandler
 from hora.torch.optimizer.reducer.kept_results import KeptResults
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
@@ -32,6 +33,7 @@ from hora.torch.optimizer.reducer.phase import (
 from hora.torch.optimizer.reducer.reductions import Reductions
 from hora.torch.optimizer.reducer.step_guard import StepGuard
 from hora.torch.optimizer.reducer.tracked_parameters import (
+    HookFilter,
     HookSettings,
     TrackedParameters,
     weak_callback,
@@ -81,6 +83,9 @@ class GradientReducer:
     A ``listener`` receives every ready gradient and submits groups itself; ``finish`` only waits.
     With a ``custom`` reduction, gradients accumulate without limit until ``finish`` calls it.
 
+    A ``hook_filter`` receives the calls of the hooks, and its owner reduces at the end of each
+    backward pass. All gradients are then reduced in place, and one that no rank has stays None.
+
     Attributes:
         matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
         arrived: Whether the last ``agree`` found all ranks at this rank's place, or further.
@@ -99,6 +104,7 @@ class GradientReducer:
         bucket_cap_mb: float = DEFAULT_BUCKET_CAP_MB,
         listener: Listener | None = None,
         custom: CustomReduction | None = None,
+        hook_filter: HookFilter | None = None,
     ) -> None:
         self._next_prefix = next_prefix
         self._encoding = encoding
@@ -106,7 +112,11 @@ class GradientReducer:
         self._custom = None if custom is None else weak_callback(custom)
         self._step = StepPhase()
         self._overlap = OverlapPolicy(
-            overlaps, encoding, has_views=has_views, has_listener=self._has_listener
+            overlaps,
+            encoding,
+            has_views=has_views,
+            has_listener=self._has_listener,
+            ends_with_pass=hook_filter is not None,
         )
         settings = HookSettings(
             is_active=active,
@@ -119,6 +129,7 @@ class GradientReducer:
             on_ready=weak_callback(self._on_ready),
             on_further_pass=weak_callback(self._on_further_pass),
             on_suspend=weak_callback(self._on_suspend),
+            hook_filter=None if hook_filter is None else weak_callback(hook_filter),
         )
         self._tracked = TrackedParameters(encoding, self._step, self._overlap, settings)
         self.matches = self._tracked.records.holds
@@ -172,6 +183,12 @@ class GradientReducer:
     def all_parameters() -> list[torch.Tensor]:
         """Returns the parameters of all reducers in this process."""
         return [state.parameter for each in TrackedParameters.instances for state in each.states]
+
+    @staticmethod
+    def hooked_parameters() -> set[torch.Tensor]:
+        """Returns the parameters of the reducers in this process that are not suspended."""
+        active = (each for each in TrackedParameters.instances if not each.is_suspended)
+        return {state.parameter for each in active for state in each.states}
 
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Returns the parameters that require grad, each with the name of its operation."""
@@ -411,6 +428,8 @@ class GradientReducer:
     def start_next_step(self) -> None:
         """Marks the gradients as applied, so that the next step reduces again."""
         self._step.advance(Event.STEP)
+        if self._tracked.settings.ends_with_pass:
+            self.feedback.drop_saved()
         self._results.forget()
         self._warnings.forget_result()
 
@@ -517,6 +536,7 @@ class GradientReducer:
         """Blocks until all reductions have ended, then raises the first error, if any."""
         if self._tracked.settings.is_active:
             self._complete()
+            self._reductions.clear_unused()
             self._end_reduction()
 
     def has_plain_gradients(self) -> bool:
@@ -580,7 +600,8 @@ class GradientReducer:
         sender = self._tracked.sender
         sender.flush()
         own = self._voter.on_local_gradients(place)
-        if not own.is_invalid:
+        # At the end of a backward pass, only autograd and hooks can have changed a gradient.
+        if not (own.is_invalid or (tracked.settings.ends_with_pass and place is Place.READ)):
             self._warnings.before_reduction()
         tracked.separate_gradients()
         submits = may_submit and tracked.are_direct and not tracked.without_view
@@ -629,7 +650,9 @@ class GradientReducer:
 
     def _discarded_error(self, index: int) -> UsageError:
         is_here = index in self._results.find().discarded
-        return discarded_result_error(self._tracked.states[index].name, is_here=is_here)
+        name = self._tracked.states[index].name
+        ends_with_pass = self._tracked.settings.ends_with_pass
+        return discarded_result_error(name, is_here=is_here, ends_with_pass=ends_with_pass)
 
     # --- the ways in which backward passes end ---------------------------------------------------
 
@@ -734,6 +757,33 @@ class GradientReducer:
         is_group_lost = isinstance(error, _GROUP_FAILURES)  # and so are all of its operations
         if is_group_lost or not self._reductions.is_any_sent(self._tracked.states):
             self._fail()
+
+    # --- for the owner of a hook filter ----------------------------------------------------------
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether another reducer has taken over the parameters."""
+        return self._tracked.is_suspended
+
+    def is_sent(self, index: int) -> bool:
+        """Returns whether the reduction of a gradient has started."""
+        return self._tracked.sender.is_sent(index)
+
+    def is_exclusive(self, index: int) -> bool:
+        """Returns whether no later hook and no other reducer will access a ready gradient."""
+        return self._tracked.is_exclusive(index)
+
+    def mark_local(self) -> None:
+        """Makes the next vote reduce the gradients, even if they are reduced already."""
+        self._step.advance(Event.PASS)
+
+    def undo_discarded_reductions(self) -> None:
+        """Restores the residuals if the script has cleared reduced gradients without a step.
+
+        Later steps would otherwise apply the part of those gradients that a codec has not sent.
+        """
+        if self.feedback.has_saved and are_all_cleared(each.grad for each in self.parameters):
+            self.feedback.restore_residuals()
 
     # --- for strategies --------------------------------------------------------------------------
 

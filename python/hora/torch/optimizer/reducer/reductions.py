@@ -312,12 +312,19 @@ class Reductions:
                 errors[index] = error
             del self._encoded[index]
         errors |= self._sender.deliver(indices)
-        self._feedback.drop_saved()
+        if not self._parameters.settings.ends_with_pass:  # the script may yet discard the results
+            self._feedback.drop_saved()
         if errors:
             self._handle_errors(errors)
         if delivered and (divisor := self._factor.divisor()) is not None:
             # Aliases leave the version counters alone, which gradients in flight may share.
             divide_all([_values_of(state.gradient_to_reduce()) for state in delivered], divisor)
+
+    def clear_unused(self) -> None:
+        """Removes the zeros that a group or a bucket has reduced for an unused parameter."""
+        for state in self._parameters.states if self._agreed is not _REGULAR else ():
+            if self._is_unused(state):
+                state.parameter.grad = None
 
     def reset(self) -> None:
         """Forgets the backward passes, without waiting. Copies stay in flight."""
@@ -351,6 +358,11 @@ class Reductions:
     def _is_missing(self, state: ParameterState) -> bool:
         return self.takes_part(state) and not self._sender.is_sent(state.index)
 
+    def _is_unused(self, state: ParameterState) -> bool:
+        """Returns whether the ranks have agreed that the parameter's gradient is None."""
+        is_known = self._parameters.settings.ends_with_pass and self._agreed is not _REGULAR
+        return is_known and state.index not in self._agreed.with_gradient
+
     def _encoding_by_key(self) -> Callable[[str], GradientEncoding]:
         parameters = self._parameters
         encodings = {parameters.key(state.name): state.encoding for state in parameters.states}
@@ -362,6 +374,8 @@ class Reductions:
     def _start(
         self, states: list[ParameterState], group: GradientGroup | None, overlap: Overlap
     ) -> None:
+        if all(self._is_unused(state) and state.index not in self._agreed.sent for state in states):
+            return
         is_copy = overlap == Overlap.COPY
         gathered = set()
         for state in states:
@@ -392,7 +406,8 @@ class Reductions:
         is_copy: bool,
     ) -> Started:
         """Starts one operation, which reduces the tensors in place."""
-        if is_copy and states[0].encoding.codec is not None:
+        may_be_undone = is_copy or self._parameters.settings.ends_with_pass
+        if may_be_undone and states[0].encoding.codec is not None:
             self._feedback.save(name)
         if all(map(self._keeps_layout, states)):
             tensors = list(map(in_memory_order, tensors))

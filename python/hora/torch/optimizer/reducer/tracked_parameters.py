@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -21,6 +22,9 @@ from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
 from hora.torch.optimizer.reducer.phase import Phase, StepPhase
 from hora.torch.optimizer.reducer.usage_errors import SHARED_CAUSE
+
+# Receives a parameter's index, its hook and the parameter, and decides whether to call the hook.
+HookFilter = Callable[[int, Callable[[torch.Tensor], None], torch.Tensor], None]
 
 
 @dataclass(slots=True)
@@ -39,6 +43,12 @@ class HookSettings:
     on_suspend: Callable[[], None]  # another reducer takes over a parameter
     on_gradient: Callable[[int], None] | None = None  # may replace the gradient
     on_every_pass: Callable[[int], None] | None = None  # precedes on_gradient
+    hook_filter: HookFilter | None = None
+
+    @property
+    def ends_with_pass(self) -> bool:
+        """Whether the reduction ends with the backward pass, as with ``wrap_optimizer``."""
+        return self.hook_filter is not None
 
 
 class TrackedParameters:
@@ -75,6 +85,7 @@ class TrackedParameters:
         self.without_view: list[ParameterState] = []
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
         self.is_suspended = False  # the hooks have been removed in favor of another reducer
+        self._sharing: weakref.WeakSet[TrackedParameters] = weakref.WeakSet()  # see claim
         self.records = _core.GradientRecords()
         self.sender = make_sender(self.records, encoding.op_options)
         self.collector = _core.GradientCollector(
@@ -180,14 +191,28 @@ class TrackedParameters:
         """Suspends the hooks of the reducers that share a parameter, and registers its own.
 
         The script may have dropped the other optimizer, which a reference cycle keeps alive.
+        If both reduce at the end of a pass, the other one continues for its further parameters.
         """
+        own = {state.parameter for state in self.states}
         for other in self._rivals():
+            may_share = self.settings.ends_with_pass and other.settings.ends_with_pass
+            if may_share and any(state.parameter not in own for state in other.states):
+                self._sharing.add(other)
+                other._sharing.add(self)
+                continue
             _remove_hooks(other.hooks)
             other._without_hook = list(other.states)
             other.is_suspended = True
             other.settings.on_suspend()
         self.is_suspended = False
         self.register_hooks()
+
+    def is_exclusive(self, index: int) -> bool:
+        """Returns whether no later hook and no other reducer will access a ready gradient."""
+        if self._sharing and not all(other.is_suspended for other in self._sharing):
+            return False
+        hooks = self.states[index].parameter._post_accumulate_grad_hooks
+        return bool(next(reversed(hooks)) == self.hooks[index].id)
 
     def claim_gradients(self) -> None:
         """Like ``claim``, but raises ``UsageError`` if a gradient cannot be reduced twice."""
@@ -208,6 +233,8 @@ class TrackedParameters:
                 continue
             register = state.parameter.register_post_accumulate_grad_hook
             hook = self.collector.hook(state.index)
+            if self.settings.hook_filter is not None:
+                hook = partial(self.settings.hook_filter, state.index, hook)
             self.hooks[state.index] = register(hook)  # type: ignore[no-untyped-call]
 
     def close(self) -> None:

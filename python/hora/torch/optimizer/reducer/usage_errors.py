@@ -8,6 +8,7 @@ from collections.abc import Container, Mapping
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from hora.diagnosis.advice import BACKWARD_PASS_REMEDY
 from hora.errors import MismatchError, UsageError
 from hora.torch_patches import callers
 
@@ -45,15 +46,22 @@ def in_flight_error(call: str, *, has_listener: bool) -> UsageError:
     )
 
 
-def discarded_result_error(name: str, *, is_here: bool) -> UsageError:
+def discarded_result_error(name: str, *, is_here: bool, ends_with_pass: bool) -> UsageError:
     """Returns the error for a reduced gradient that only some ranks have discarded."""
     ranks = ("this rank", "another") if is_here else ("another rank", "this one")
+    remedy = (
+        BACKWARD_PASS_REMEDY
+        if ends_with_pass
+        else (
+            "To retry a backward pass on one rank, call zero_grad() without synchronize(). "
+            'Iterating over "params" in optimizer.param_groups also reduces, so do that on all '
+            "ranks, or use model.parameters()"
+        )
+    )
     return UsageError(
         f"{ranks[0]} has discarded the reduced gradient of '{name}', but {ranks[1]} has kept it, "
         "so their average would be wrong. Call zero_grad() on all ranks, and recompute the "
-        "gradients. To retry a backward pass on one rank, call zero_grad() without synchronize(). "
-        'Iterating over "params" in optimizer.param_groups also reduces, so do that on all ranks, '
-        "or use model.parameters()"
+        f"gradients. {remedy}"
     )
 
 

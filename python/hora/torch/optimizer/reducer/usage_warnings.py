@@ -13,6 +13,7 @@ from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE, is_in_ddp
 
 _CHANGED = "gradients were changed after backward() and before their reduction"
 _CLIPPED = f"{_CHANGED}. To clip them as one process would, call optimizer.synchronize() first"
+_ALTERNATIVE = ", or use hvd.wrap_optimizer(optimizer, model), which reduces them in backward()"
 _SUMMED_TWICE = (
     "a backward pass was added to gradients that were already reduced, so they are reduced twice, "
     "which only op=Average tolerates. Accumulate inside optimizer.no_sync(), and call "
@@ -41,7 +42,8 @@ class UsageWarnings:
         if modified is not None and not are_all_cleared(s.parameter.grad for s in states):
             self._has_reported_change = True
             is_ddp = is_in_ddp(states[modified].parameter)
-            self._messages.append(f"{_CHANGED}: {DDP_CAUSE}" if is_ddp else _CLIPPED)
+            clipped = _CLIPPED + ("" if self._parameters.settings.ends_with_pass else _ALTERNATIVE)
+            self._messages.append(f"{_CHANGED}: {DDP_CAUSE}" if is_ddp else clipped)
         summed = None if self._summed is None else self._summed()
         if summed is not None and any(summed is state.parameter.grad for state in states):
             self._messages.append(_SUMMED_TWICE)

@@ -116,8 +116,10 @@ class Voter:
         states = self._parameters.states
         order = self._order()
         results = self._results.find()
+        with_gradient = frozenset(s.index for s in states if s.parameter.grad is not None)
+        is_ignored = self._parameters.settings.ends_with_pass and self._reductions.weight == 0
         own = ParameterVote(
-            with_gradient=frozenset(s.index for s in states if s.parameter.grad is not None),
+            with_gradient=frozenset() if is_ignored else with_gradient,
             sent=self._reductions.sent(),
             gathered=self._reductions.gathered(),
             stale=frozenset(self._stale),
@@ -154,6 +156,10 @@ class Voter:
 
     def _is_irregular(self) -> bool:
         parameters = self._parameters
+        if parameters.settings.ends_with_pass and any(
+            s.parameter.grad is None and s.parameter.requires_grad for s in parameters.states
+        ):
+            return True
         is_sent = parameters.sender.is_sent
         for index in parameters.records.frozen():
             if parameters.states[index].parameter.grad is not None or is_sent(index):

@@ -1,0 +1,1 @@
+"""The layer that ends each backward pass with a reduction, for ``wrap_optimizer``."""

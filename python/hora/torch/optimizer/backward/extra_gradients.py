@@ -1,0 +1,121 @@
+"""The gradients of a backward pass that the reducer does not handle."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import torch
+from torch.nn.parameter import is_lazy
+from torch.utils.hooks import RemovableHandle
+
+from hora.process_sets import ProcessSet
+from hora.torch.operations.tensors import has_aliases
+from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.replica_check import allreduce_max
+
+
+class ExtraGradients:
+    """Collects two kinds of gradients, and averages them, uncompressed, after the others.
+
+    - A nested pass can add to a gradient that is in flight. That part gets its own tensor.
+    - The model may have parameters that no distributed optimizer holds. Their gradients still
+      count in ``clip_grad_norm_(model.parameters())``.
+
+    Attributes:
+        other_parameters: The model's parameters that this optimizer does not hold, by name.
+    """
+
+    def __init__(self) -> None:
+        self.other_parameters: dict[str, torch.Tensor] = {}
+        self._hooks: list[RemovableHandle] = []
+        self._in_flight: dict[torch.Tensor, torch.Tensor | None] = {}  # by parameter
+        self._additions: dict[torch.Tensor, torch.Tensor] = {}  # by parameter
+
+    def protect_in_flight(self, reducer: GradientReducer) -> None:
+        """Keeps autograd from writing to a gradient in flight, until ``end_pass``."""
+        for index, parameter in enumerate(reducer.parameters):
+            if parameter.requires_grad and not is_lazy(parameter):
+                hook = partial(self._before_accumulation, reducer, index, parameter)
+                self._hooks.append(parameter.register_hook(hook))  # type: ignore[no-untyped-call]
+
+    def end_pass(self) -> None:
+        """Gives the parameters their gradients in flight back."""
+        while self._hooks:
+            self._hooks.pop().remove()
+        self._additions = {each: each.grad for each in self._in_flight if each.grad is not None}
+        while self._in_flight:
+            parameter, gradient = self._in_flight.popitem()
+            parameter.grad = gradient
+
+    def discard(self) -> None:
+        """Drops the additions of a pass whose reduction has failed."""
+        self._additions = {}
+
+    def are_present(self) -> bool:
+        """Returns whether this rank has any such gradient."""
+        return bool(self._additions or self._without_optimizer())
+
+    def reduce(self, reducer: GradientReducer, process_set: ProcessSet) -> None:
+        """Averages the gradients that any rank has. Collective; follows the reducer's reduction."""
+        additions, self._additions = self._additions, {}
+        held = dict(zip(reducer.names, reducer.parameters, strict=True))
+        for parameter, mean in _average(held, additions, reducer, process_set, "repeated"):
+            if parameter.grad is not None:
+                parameter.grad.data.add_(mean)  # a new version would look like the script's change
+        others = self._without_optimizer()
+        for parameter, mean in _average(
+            self.other_parameters, others, reducer, process_set, "other"
+        ):
+            parameter.grad = mean
+
+    def _before_accumulation(
+        self, reducer: GradientReducer, index: int, parameter: torch.Tensor, _: torch.Tensor
+    ) -> None:
+        if reducer.is_sent(index) and parameter not in self._in_flight:
+            self._in_flight[parameter] = parameter.grad
+            parameter.grad = None
+
+    def _without_optimizer(self) -> dict[torch.Tensor, torch.Tensor]:
+        trainable = (each for each in self.other_parameters.values() if each.requires_grad)
+        gradients = {each: each.grad for each in trainable if each.grad is not None}
+        hooked = GradientReducer.hooked_parameters() if gradients else ()
+        return {each: gradient for each, gradient in gradients.items() if each not in hooked}
+
+
+def _average(
+    parameters: dict[str, torch.Tensor],
+    gradients: dict[torch.Tensor, torch.Tensor],
+    reducer: GradientReducer,
+    process_set: ProcessSet,
+    kind: str,
+) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Returns each parameter for which any rank has a gradient, with the average. Collective."""
+    if not parameters:
+        return []
+    names = sorted(parameters)
+    prefix = f"{reducer.prefix}{kind} gradients"
+    own = [gradients.get(parameters[name]) for name in names]
+    dimensions = [-1 if each is None else each.sparse_dim() for each in own]  # 0 if dense
+    sparse_dims = dict(zip(names, allreduce_max(dimensions, process_set, prefix), strict=True))
+    operands = {
+        name: _operand(parameters[name], gradient)
+        for name, gradient in zip(names, own, strict=True)
+        if sparse_dims[name] >= 0
+    }
+    if operands:
+        named = ((f"{prefix}.{name}", operand) for name, operand in operands.items())
+        reducer.start_combining(named, exact=True)()
+    return [
+        (parameters[name], mean.to_sparse(sparse_dims[name]) if sparse_dims[name] else mean)
+        for name, mean in operands.items()
+    ]
+
+
+def _operand(parameter: torch.Tensor, gradient: torch.Tensor | None) -> torch.Tensor:
+    """Returns a dense tensor with its own memory."""
+    if gradient is None:
+        return torch.zeros_like(parameter, dtype=gradient_dtype(parameter))
+    if gradient.is_sparse:
+        return gradient.to_dense()
+    return gradient.clone() if has_aliases(gradient) else gradient

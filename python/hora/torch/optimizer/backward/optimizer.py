@@ -1,0 +1,263 @@
+"""The optimizer that ``wrap_optimizer`` returns. Pickles refer to its class by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from hora import runtime
+from hora._internal.stopwatch import stopwatch
+from hora.core.ops import ReduceOp
+from hora.errors import UsageError
+from hora.torch.optimizer.backward import passes as backward_passes
+from hora.torch.optimizer.backward import rounds
+from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
+from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
+from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
+from hora.torch.optimizer.partial_step import eager
+from hora.torch.optimizer.reducer.encoding import GradientEncoding
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.votes import Place
+from hora.torch.optimizer.strategy import Strategy
+from hora.torch.optimizer.wrapped_optimizer import signature_of
+
+
+@dataclass(slots=True)
+class _Progress:
+    """The backward passes of the current step."""
+
+    count: int = 0  # those outside no_sync(), since the last step() or zero_grad()
+    is_local: bool = False  # inside no_sync()
+    is_weight_late: bool = False  # the weight has changed since the gradients were reduced
+
+    # The running pass.
+    accumulated: set[int] = field(default_factory=set)  # parameter indices
+    is_tracked: bool = False  # its end is reported even if it raises
+    reduces: bool = False
+
+
+class BackwardReducingOptimizer(DistributedOptimizer):
+    """A ``DistributedOptimizer`` that reduces the gradients before ``backward()`` returns.
+
+    It counts whole passes, and presents only a pass that reduces to the reducer as a last one.
+    A later pass may add to the result, because averaging equal values again does not change them.
+    """
+
+    _progress: _Progress
+    _extra: ExtraGradients
+    _has_missed_pass: bool  # this rank had no data, and got the last result only in step()
+
+    def _wrap(self, optimizer: torch.optim.Optimizer) -> None:
+        super()._wrap(optimizer)
+        self._progress = _Progress()
+        self._extra = ExtraGradients()
+        self._has_missed_pass = False
+
+    def _select_strategy(
+        self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
+    ) -> Strategy:
+        _require_average(op)
+        strategy = super()._select_strategy(op, step_in_backward, algorithm)
+        if obstacle := _obstacle_of(strategy):
+            raise UsageError(
+                f"wrap_optimizer: {obstacle}. Use DistributedOptimizer and broadcast_parameters "
+                "for it"
+            )
+        return strategy
+
+    def _change_settings(self, name: str, settings: OptimizerSettings) -> None:
+        _require_average(settings.op)
+        super()._change_settings(name, settings)
+
+    def _new_reducer(
+        self, prefix: Callable[[], str], encoding: GradientEncoding, passes: int, **options: Any
+    ) -> GradientReducer:
+        return GradientReducer(prefix, encoding, 1, hook_filter=self._filter_hook, **options)
+
+    def _build(
+        self, names: list[str], settings: OptimizerSettings, strategy: Strategy, prefix: str = ""
+    ) -> None:
+        super()._build(names, settings, strategy, prefix)
+        backward_passes.observe(self)
+
+    # --- the backward pass -----------------------------------------------------------------------
+
+    def _before_pass(self) -> None:
+        self._progress.accumulated.clear()
+        if self._is_member and runtime.is_initialized():
+            self._sync_param_groups()
+            self._reducer.register_hooks()  # for parameters that were lazy or frozen until now
+            self._reducer.undo_discarded_reductions()
+
+    @eager
+    def _filter_hook(
+        self, index: int, hook: Callable[[torch.Tensor], None], parameter: torch.Tensor
+    ) -> None:
+        progress = self._progress
+        if not progress.accumulated:
+            is_last = progress.count + 1 >= self._settings.passes
+            progress.reduces = is_last and not progress.is_local and runtime.is_initialized()
+            progress.is_tracked = backward_passes.enter(self)
+        if not progress.is_tracked:
+            backward_passes.end_with_engine(self)
+        if index in progress.accumulated:
+            return
+        progress.accumulated.add(index)
+        may_send = progress.reduces and progress.is_tracked and _is_dense_value(parameter.grad)
+        if may_send and self._reducer.is_exclusive(index):
+            hook(parameter)
+        else:
+            with self._reducer.accumulating_only():
+                hook(parameter)
+
+    def _on_nested_pass(self) -> None:
+        if self._progress.reduces:
+            self._extra.protect_in_flight(self._reducer)
+
+    def _after_pass(self) -> bool:
+        progress = self._progress
+        if not progress.accumulated:
+            return False
+        progress.accumulated.clear()
+        progress.count += not progress.is_local
+        self._extra.end_pass()
+        return progress.reduces
+
+    # --- the reduction ---------------------------------------------------------------------------
+
+    def _has_earlier_passes(self, most_per_step: int) -> bool:
+        """Returns whether local sums are complete once an optimizer's ``most_per_step`` are."""
+        is_complete = not self._progress.is_local and self._settings.passes <= most_per_step
+        return is_complete and self._reducer.has_passes and not self._reducer.is_suspended
+
+    def _waiting(self) -> AbstractContextManager[None]:
+        return self._timing() if stopwatch.is_running else nullcontext()
+
+    @eager
+    def _finish_reduction(self, place: Place = Place.READ, *, for_step: bool = False) -> None:
+        if not self._is_member:
+            super()._finish_reduction(place, for_step=for_step)
+            return
+        rounds.reduce_in_call(self, place, for_step)
+        if place >= Place.SCALER:  # the gradients are being applied
+            self._progress.count = 0
+            self._reducer.feedback.drop_saved()
+        if self._progress.is_weight_late:
+            raise UsageError(
+                f"set_weight() was called on rank {runtime.rank()} after backward() had averaged "
+                "the gradients. With wrap_optimizer, call it before the step's first backward pass"
+            )
+
+    def _reduce(self, place: Place, for_step: bool) -> bool:
+        is_due = super()._reduce(place, for_step)
+        self._progress.is_weight_late &= not is_due
+        return is_due
+
+    def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        if "step" in name:  # such as SAM's second_step, which replaces step()
+            self._reducer.feedback.drop_saved()
+        return super()._guard_method(name, method)
+
+    # --- the script's calls ----------------------------------------------------------------------
+
+    @eager
+    @signature_of(torch.optim.Optimizer.zero_grad)
+    def zero_grad(self, *args: Any, **kwargs: Any) -> Any:
+        """Calls the wrapped optimizer's ``zero_grad``, and restarts the count of passes."""
+        result = super().zero_grad(*args, **kwargs)
+        self._progress.count = 0
+        self._progress.is_weight_late = False
+        self._reducer.feedback.restore_residuals()
+        return result
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Returns a context in which backward passes only accumulate local gradients."""
+        progress = self._progress
+        before, progress.is_local = progress.is_local, True
+        try:
+            yield
+        finally:
+            progress.is_local = before
+
+    def set_weight(self, weight: float) -> None:
+        """Sets this rank's weight in the averages of the following backward passes."""
+        before = self._reducer.weight
+        super().set_weight(weight)
+        if self._reducer.is_reduced and self._reducer.weight != before and self._progress.count:
+            self._progress.is_weight_late = True
+
+    def set_backward_passes_per_step(self, passes: int) -> None:
+        """Changes ``backward_passes_per_step`` from the next backward pass on."""
+        self._settings = self._settings._replace(passes=checked_passes(passes))
+
+    def flush(self) -> None:
+        """Averages the error-feedback residuals. Collective."""
+        self._reducer.undo_discarded_reductions()
+        self._reducer.feedback.drop_saved()
+        super().flush()
+
+    def load_state_dict(self, state_dict: dict[str, Any], *more: Any, **options: Any) -> Any:
+        """Loads the state of the wrapped optimizer, the strategy and the error feedback."""
+        self._reducer.feedback.drop_saved()
+        return super().load_state_dict(state_dict, *more, **options)
+
+    # --- for elastic states and copies -----------------------------------------------------------
+
+    def _after_broadcast(self) -> None:
+        """Leaves missing gradients None."""
+
+    def _discard_step(self) -> None:
+        super()._discard_step()
+        self._extra.discard()
+        self._progress.count = 0
+        self._progress.is_weight_late = self._has_missed_pass = False
+
+    def _step_state(self) -> dict[str, Any]:
+        count = min(self._progress.count, self._settings.passes - 1)
+        trainable = (name for name, _ in self._strategy.replica_tensors())
+        return super()._step_state() | {"passes": dict.fromkeys(trainable, count) if count else {}}
+
+    def _load_step_state(self, saved: dict[str, Any]) -> None:
+        super()._load_step_state(saved | {"passes": {}})
+        self._progress.count = max(saved["passes"].values(), default=0)
+
+    def __getstate__(self) -> dict[str, Any]:
+        others = self._extra.other_parameters.items()
+        return super().__getstate__() | {"others": {n: p for n, p in others if p.requires_grad}}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._extra.other_parameters = state["others"]
+
+
+def _is_dense_value(gradient: torch.Tensor | None) -> bool:
+    return gradient is not None and not (gradient.is_sparse or gradient.requires_grad)
+
+
+def _require_average(op: int) -> None:
+    if op != ReduceOp.AVERAGE:
+        raise UsageError(
+            f"wrap_optimizer: op={ReduceOp(op).name.title()} is not supported, because a backward "
+            "pass may add to reduced gradients, and only an average can be reduced again. For a "
+            "sum, multiply the loss by hvd.size(). Otherwise use DistributedOptimizer"
+        )
+
+
+def _obstacle_of(strategy: Strategy) -> str:
+    """Returns why ``.grad`` cannot hold the average after each pass, or "" if it can."""
+    kind = type(strategy)
+    if strategy.frees_gradients:
+        return f"{strategy.frees_gradients} frees the gradients before backward() returns"
+    if not strategy.reduces_gradients:
+        return f"{kind.__name__} never averages the gradients"
+    if (kind.custom_reduce, kind.grad_ready) != (Strategy.custom_reduce, Strategy.grad_ready):
+        return (
+            f"{kind.__name__} reduces the gradients itself, once per step, and its state would "
+            "keep a part of each pass that the script discards"
+        )
+    return ""

@@ -1,0 +1,237 @@
+"""The vote by which the ranks match their backward passes, over all optimizers of a process set.
+
+A pass may reach other optimizers on each rank, and a rank without data waits in the step of only
+one of them. Each round therefore selects optimizers, and all ranks reduce these in the same order.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from enum import IntFlag, auto
+from struct import Struct
+from typing import Protocol
+from zlib import crc32
+
+from hora import _core
+from hora._internal.message_text import ranks_text
+from hora.core.ops import GRADIENT_PRIORITY, reset_count
+from hora.diagnosis.advice import BACKWARD_PASS_REMEDY
+from hora.errors import HoraError, UsageError
+from hora.process_sets import ProcessSet
+from hora.torch.operations.barriers import after_join_hooks
+from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.votes import Place
+from hora.torch.optimizer.replica_check import allreduce_max
+
+_NAME = "wrap_optimizer.gradients"
+_FORMAT = Struct("<BII")  # the flags; the checksum of the optimizers' numbers, and its complement
+
+
+class Member(Protocol):
+    """The part of an optimizer that the rounds use."""
+
+    _reducer: GradientReducer
+    _extra: ExtraGradients
+    _set_id: int
+    _has_missed_pass: bool
+
+    @property
+    def process_set(self) -> ProcessSet:
+        """The ranks that train together."""
+
+    @property
+    def backward_passes_per_step(self) -> int:
+        """The number of backward passes that are accumulated before a reduction."""
+
+    def _has_earlier_passes(self, most_per_step: int) -> bool: ...
+
+    def _reduce_once(self, place: Place, for_step: bool) -> None: ...
+
+    def _waiting(self) -> AbstractContextManager[None]: ...
+
+
+class _Flag(IntFlag):
+    IN_PASS = auto()  # the rank has ended a backward pass
+    PAST_PASSES = auto()  # it is in step() or a similar call, with a weight other than 0
+    HAS_EXTRA = auto()  # it has ExtraGradients
+    HAS_SEVERAL = auto()  # it has several optimizers
+    DIFFERENT = auto()  # only in a result: the ranks propose different optimizers
+
+
+class _Vote:
+    """A vote in flight."""
+
+    def __init__(self, set_id: int, flags: _Flag, numbers: Sequence[int]) -> None:
+        checksum = crc32(repr(numbers).encode())
+        options = Options(ALLREDUCE, process_set=set_id, priority=GRADIENT_PRIORITY)
+        own = _FORMAT.pack(flags, checksum, checksum ^ 0xFFFFFFFF)
+        self._operation = _core.Vote(_NAME, own, options)
+
+    def wait(self) -> _Flag:
+        flags, ones, zeros = _FORMAT.unpack(self._operation.wait())
+        return _Flag(flags | (_Flag.DIFFERENT if ones & zeros else 0))
+
+
+class _Rounds:
+    """The rounds of one process set. It holds the optimizers weakly. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self.members: weakref.WeakValueDictionary[int, Member] = weakref.WeakValueDictionary()
+        self.single_in: int | None = None  # the group whose ranks all have only one optimizer
+
+    def run(self, proposed: list[Member], place: Place | None, for_step: bool) -> bool:
+        """Runs a round; ``place`` is None after a pass. Returns whether any rank has ended one."""
+        caller = proposed[0]
+        required = list(map(register, proposed))
+        numbers = sorted(
+            {*required, *(self._with_earlier_passes(proposed) if place is None else ())}
+        )
+        own = self._flags(proposed, place)
+        selected = [self.members[number] for number in numbers]
+        try:
+            vote = _Vote(caller._set_id, own, numbers)
+            # A single optimizer needs no selection, so its own vote is sent together with this one.
+            if self.single_in != reset_count():
+                with caller._waiting():
+                    combined = vote.wait()
+                if _Flag.DIFFERENT in combined:
+                    selected = self._select(
+                        numbers if place is None else [], required, caller.process_set
+                    )
+            error = _reduce_each(selected, caller, place or Place.READ, for_step)
+            combined = vote.wait()
+            self.single_in = None if _Flag.HAS_SEVERAL in combined else reset_count()
+            for member in selected if _Flag.HAS_EXTRA in combined else ():
+                member._extra.reduce(member._reducer, member.process_set)
+        except HoraError as failure:
+            if not isinstance(failure, UsageError):  # the reductions in flight have failed too
+                for member in proposed:
+                    member._reducer.discard()
+            raise
+        if _Flag.IN_PASS in combined and _Flag.PAST_PASSES in combined:
+            raise _unmatched_pass_error(own, caller.process_set)
+        if error is not None:
+            raise error
+        for member in selected:
+            member._has_missed_pass = place is not None and _Flag.IN_PASS in combined
+        return _Flag.IN_PASS in combined
+
+    def _flags(self, proposed: list[Member], place: Place | None) -> _Flag:
+        flags = _Flag.HAS_SEVERAL if len(self.members) > 1 else _Flag(0)
+        if place is not None:
+            return flags if proposed[0]._reducer.weight == 0 else flags | _Flag.PAST_PASSES
+        if any(member._extra.are_present() for member in proposed):
+            flags |= _Flag.HAS_EXTRA
+        return flags | _Flag.IN_PASS
+
+    def _with_earlier_passes(self, due: list[Member]) -> list[int]:
+        passes = max(member.backward_passes_per_step for member in due)
+        return [
+            number
+            for number, member in self.members.items()
+            if member._set_id == due[0]._set_id and member._has_earlier_passes(passes)
+        ]
+
+    def _select(
+        self, numbers: list[int], required: list[int], process_set: ProcessSet
+    ) -> list[Member]:
+        """Returns the optimizers that are in the ``numbers`` of any rank. Collective.
+
+        It omits one that a rank has garbage-collected, unless that one is ``required``.
+        """
+        members = dict(self.members)
+        (last,) = allreduce_max([max(numbers, default=-1)], process_set, f"{_NAME}.last")
+        if last < 0:
+            raise UsageError(
+                "wrap_optimizer: the ranks are in calls of different optimizers. Call step() of "
+                "each optimizer on all ranks, in the same order"
+            )
+        everything = range(last + 1)
+        own = [x for n in everything for x in (n in numbers, n in required, n not in members)]
+        combined = allreduce_max(own, process_set, f"{_NAME}.optimizers")
+        selected, needed, missing = (
+            {n for n in everything if combined[3 * n + i]} for i in range(3)
+        )
+        if needed & missing:
+            lacking = _ranks_where(not members.keys() >= needed, process_set)
+            raise UsageError(
+                f"backward(): the pass has reached an optimizer that is missing on {lacking}. "
+                "Call wrap_optimizer on all ranks, in the same order. After you drop an optimizer "
+                "whose parameters still get gradients, call gc.collect()"
+            )
+        return [members[number] for number in sorted(selected - missing)]
+
+
+_rounds: dict[int, _Rounds] = {}  # by process set
+
+
+def register(member: Member) -> int:
+    """Adds an optimizer to the rounds, and returns its number, which is equal on all ranks."""
+    member._reducer.assign_names()
+    number = int(member._reducer.prefix.split(".")[1])
+    rounds = _rounds_of(member._set_id)
+    if rounds.members.get(number) is not member:
+        rounds.members[number] = member
+        rounds.single_in = None
+    return number
+
+
+def reduce_after_pass(due: list[Member]) -> None:
+    """Reduces these optimizers, and those that only earlier passes of the step have reached."""
+    for set_id in sorted({member._set_id for member in due}):
+        proposed = [member for member in due if member._set_id == set_id]
+        _rounds_of(set_id).run(proposed, None, for_step=False)
+
+
+def reduce_in_call(member: Member, place: Place, for_step: bool) -> None:
+    """Takes part in rounds until all ranks have ended their passes and reached ``place``."""
+    rounds = _rounds_of(member._set_id)
+    while rounds.run([member], place, for_step) or not member._reducer.arrived:
+        pass
+
+
+def _rounds_of(set_id: int) -> _Rounds:
+    if set_id not in _rounds:
+        _rounds[set_id] = _Rounds()
+    return _rounds[set_id]
+
+
+def _reduce_each(
+    members: list[Member], caller: Member, place: Place, for_step: bool
+) -> Exception | None:
+    """Returns the first error, after all members, so that no gradient stays in flight."""
+    errors = []
+    for member in members:
+        if member._has_missed_pass:  # the other ranks may have clipped the result since
+            member._reducer.mark_local()
+        try:
+            member._reduce_once(place, for_step and member is caller)
+        except (HoraError, Warning) as error:
+            errors.append(error)
+    return next(iter(errors), None)
+
+
+def _unmatched_pass_error(own: _Flag, process_set: ProcessSet) -> UsageError:
+    ahead = _ranks_where(_Flag.IN_PASS in own, process_set)
+    behind = _ranks_where(_Flag.PAST_PASSES in own, process_set)
+    return UsageError(
+        f"backward(): this step has more backward passes on {ahead} than on {behind}, including "
+        f"those that have raised an exception. {BACKWARD_PASS_REMEDY}"
+    )
+
+
+def _ranks_where(condition: bool, process_set: ProcessSet) -> str:
+    own = [condition and rank == process_set.rank() for rank in range(len(process_set.ranks))]
+    found = allreduce_max(own, process_set, f"{_NAME}.ranks")
+    return ranks_text([rank for rank, holds in zip(process_set.ranks, found, strict=True) if holds])
+
+
+def _after_join(set_id: int) -> None:
+    _rounds_of(set_id).single_in = None  # this rank may have missed the round that changed it
+
+
+after_join_hooks.append(_after_join)

@@ -1,0 +1,161 @@
+"""``wrap_optimizer``, the one call that distributes the training of a model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from hora import runtime
+from hora.elastic.stages.replay import stages
+from hora.errors import MismatchError, UsageError
+from hora.process_sets import ProcessSet
+from hora.torch.objects import allgather_object, broadcast_object, broadcast_plain
+from hora.torch.optimizer.backward import rounds
+from hora.torch.optimizer.backward.optimizer import BackwardReducingOptimizer
+from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
+from hora.torch.optimizer.parameter_names import default_names, parameters_of
+from hora.torch.optimizer.partial_step import eager
+from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE
+from hora.torch.optimizer.replica_check import allreduce_max, digest_of
+from hora.torch.optimizer_state import load_optimizer_state
+from hora.torch.state import broadcast_parameters
+
+__all__ = ["wrap_optimizer"]
+
+
+def wrap_optimizer(
+    optimizer: torch.optim.Optimizer, model: nn.Module, **options: Any
+) -> DistributedOptimizer:
+    """Returns an optimizer with which the ranks train like one process on all their batches.
+
+    When ``backward()`` returns, ``.grad`` holds the average over the ranks, or None if no rank has
+    used the parameter. Clipping, checks for NaN and further passes thus need no change. Only the
+    passes inside ``no_sync()``, and those before the last of ``backward_passes_per_step``, leave
+    local sums. ``step()`` averages these, and any gradients that the script has assigned.
+
+    All ranks must make the same backward passes, outside ``no_sync()`` and from one thread at a
+    time. A pass that raises counts too. A rank without data uses ``set_weight(0)`` or ``join()``.
+
+    The call is collective. It copies the parameters, the buffers and the optimizer's state from the
+    first rank of the process set. A lazy module is copied in its first forward pass, which all
+    ranks must make. A process that joins an elastic job gets these values from its ``TorchState``.
+
+    Args:
+        optimizer: The optimizer to wrap. It may hold a part of the model, and further parameters.
+        model: The module that it trains. Pass several as ``torch.nn.ModuleList([a, b])``.
+        **options: The options of ``DistributedOptimizer``. ``op`` must be Average, and
+            ``algorithm`` must average the gradients, as ``AllReduce`` and ``ShardedUpdate`` do.
+
+    Raises:
+        UsageError: An argument is invalid, or an option cannot keep this rule, such as
+            ``step_in_backward``, ``LocalSGD`` or ``PowerSGD``.
+        MismatchError: The ranks' models differ.
+    """
+    _check_arguments(model, options)
+    runtime.rank()  # raises before init()
+    named: dict[str, torch.Tensor] = dict(model.named_parameters())
+    named |= _parameters_outside(optimizer, named.values())
+    wrapped = BackwardReducingOptimizer(optimizer, named.items(), **options)
+    process_set = wrapped.process_set
+    if not process_set.included():
+        return wrapped
+    held = set(parameters_of(optimizer))
+    wrapped._extra.other_parameters = {name: p for name, p in named.items() if p not in held}
+    rounds.register(wrapped)
+    tensors = named | dict(model.named_buffers())
+    stages.run_if_together(partial(_broadcast_state, optimizer, tensors, process_set), process_set)
+    for path, module in model.named_modules():
+        if any(map(is_lazy, _own_tensors(module, path).values())):
+            _BroadcastOnFirstUse(module, path, process_set)
+    return wrapped
+
+
+def _check_arguments(model: object, options: dict[str, Any]) -> None:
+    if not isinstance(model, nn.Module):
+        raise UsageError(
+            f"wrap_optimizer(optimizer, model): model is a {type(model).__name__}, not a "
+            "torch.nn.Module. Pass the model itself, or several as torch.nn.ModuleList([a, b])"
+        )
+    if any(isinstance(each, nn.parallel.DistributedDataParallel) for each in model.modules()):
+        raise UsageError(f"wrap_optimizer: {DDP_CAUSE}")
+    if "named_parameters" in options:
+        raise UsageError("wrap_optimizer: the model names the parameters. Remove named_parameters")
+
+
+def _parameters_outside(
+    optimizer: torch.optim.Optimizer, of_model: Iterable[torch.Tensor]
+) -> dict[str, torch.Tensor]:
+    if not hasattr(optimizer, "param_groups"):
+        return {}  # the constructor explains the error
+    known = set(of_model)
+    pairs = zip(default_names(optimizer), parameters_of(optimizer), strict=True)
+    return {f"optimizer.{name}": parameter for name, parameter in pairs if parameter not in known}
+
+
+def _broadcast_state(
+    optimizer: torch.optim.Optimizer, tensors: dict[str, torch.Tensor], process_set: ProcessSet
+) -> None:
+    if process_set.size() == 1:
+        return
+    root = process_set.ranks[0]
+    _require_same_names(tensors, process_set)
+
+    def describe() -> dict[str, list[int]]:
+        return {name: list(each.shape) for name, each in tensors.items() if not is_lazy(each)}
+
+    shapes = broadcast_plain(describe, root, "the shapes", "wrap_optimizer.shapes", process_set)
+    for name, shape in shapes.items():
+        if is_lazy(tensor := tensors[name]):  # the root has loaded a checkpoint, for example
+            tensor.materialize(tuple(shape))
+    broadcast_parameters({name: tensors[name] for name in shapes}, root, process_set)
+    name = "wrap_optimizer.state"
+    try:
+        state = broadcast_plain(optimizer.state_dict, root, "the state", name, process_set)
+    except UsageError:  # on all ranks: the state has other objects than plain data and tensors
+        state = broadcast_object(optimizer.state_dict(), root, name, process_set)
+    if runtime.rank() != root:
+        load_optimizer_state(optimizer, state)
+
+
+def _require_same_names(tensors: dict[str, torch.Tensor], process_set: ProcessSet) -> None:
+    """Raises on all ranks, because the broadcast of a tensor that some ranks lack would stall."""
+    digest = digest_of(sorted(tensors))
+    high, low = allreduce_max([digest, -digest], process_set, "wrap_optimizer.digest")
+    if high == -low:
+        return
+    lists = allgather_object(list(tensors), "wrap_optimizer.names", process_set)
+    name = min(set().union(*lists) - set(lists[0]).intersection(*lists))
+    having = [name in names for names in lists]
+    ranks = process_set.ranks
+    raise MismatchError(
+        f"wrap_optimizer: rank {ranks[having.index(True)]} has '{name}', which rank "
+        f"{ranks[having.index(False)]} lacks. Build the same model and optimizer on all ranks"
+    )
+
+
+def _own_tensors(module: nn.Module, path: str) -> dict[str, torch.Tensor]:
+    return dict(
+        [*module.named_parameters(path, recurse=False), *module.named_buffers(path, recurse=False)]
+    )
+
+
+class _BroadcastOnFirstUse:
+    """A hook that follows the one in which a lazy module initializes itself, and then ends."""
+
+    def __init__(self, module: nn.Module, path: str, process_set: ProcessSet) -> None:
+        self._path = path
+        self._process_set = process_set
+        self._handle = module.register_forward_pre_hook(self)
+
+    @eager
+    def __call__(self, module: nn.Module, _inputs: object) -> None:
+        self._handle.remove()
+        process_set = self._process_set
+        tensors = _own_tensors(module, self._path)
+        broadcast = partial(broadcast_parameters, tensors, process_set.ranks[0], process_set)
+        stages.run_if_together(broadcast, process_set)

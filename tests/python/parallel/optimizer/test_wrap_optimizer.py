@@ -1,0 +1,495 @@
+"""With wrap_optimizer, an unedited loop has the gradients and the weights of one process."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import pickle
+import threading
+import weakref
+from contextlib import nullcontext
+
+import pytest
+import torch
+from support.training import wrapped_loops
+from support.training.training_loops import COUNT
+from torch import nn
+from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
+
+pytestmark = [
+    pytest.mark.filterwarnings("error::RuntimeWarning", "error::hora.errors.DivergenceWarning"),
+]
+CPU = pytest.mark.cpu_only("the option needs CPU parameters")
+SEVERAL = pytest.mark.ranks(2)
+
+
+@pytest.fixture(params=[True, False], ids=["overlap", "no overlap"])
+def overlap(request):
+    return request.param
+
+
+def make_model():
+    return nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))
+
+
+def sgd(module):
+    return torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.9, weight_decay=0.1)
+
+
+def batch(rank, step=0):
+    return (torch.arange(8.0).view(2, 4) * (1 + rank) + step).sin()
+
+
+def gradients(model):
+    return [copy.deepcopy(parameter.grad) for parameter in model.parameters()]
+
+
+class Run:
+    """One side of a comparison: this rank, or one process with the batches of all ranks."""
+
+    def __init__(self, hvd, options):
+        self.hvd = hvd
+        self.options = options
+        self.is_distributed = options is not None
+        self.ranks = [hvd.rank()] if self.is_distributed else range(hvd.size())
+        self.seen = []
+        torch.manual_seed(self.ranks[0])
+        self.model = make_model()
+
+    def optimizer(self, part=None, model=None, **options):
+        optimizer = sgd(part or self.model)
+        if not self.is_distributed:
+            return optimizer
+        return self.hvd.wrap_optimizer(optimizer, model or self.model, **self.options, **options)
+
+    def loss(self, step, forward=None):
+        forward = forward or (lambda x, _: self.model(x))
+        losses = [forward(batch(rank, step), rank).square().mean() for rank in self.ranks]
+        return sum(losses) / len(losses)
+
+    def clip(self):
+        self.seen.append(gradients(self.model))
+        nn.utils.clip_grad_norm_(self.model.parameters(), 0.1)
+
+    def train(self, *optimizers, forward=None, passes=1):
+        for step in range(3):
+            self.model.zero_grad()
+            for index in range(passes):
+                self.loss(step + index, forward).backward()
+            self.clip()
+            for optimizer in optimizers:
+                optimizer.step()
+
+
+def compare(hvd, loop, **options):
+    results = []
+    for each in (options, None):
+        loop(run := Run(hvd, each))
+        results.append([run.seen, [x for x in run.model.parameters() if type(x) is nn.Parameter]])
+    assert_close(*results)
+
+
+def undeclared_accumulation(run):
+    run.train(run.optimizer(), passes=3)
+
+
+def declared_accumulation(run):
+    run.train(run.optimizer(backward_passes_per_step=3), passes=3)
+
+
+def unused_layers(run):
+    run.train(run.optimizer(), forward=lambda x, rank: run.model[min(rank, 1)](x))
+
+
+def each_rank_reaches_another_optimizer(run):
+    run.train(*map(run.optimizer, run.model), forward=lambda x, rank: run.model[rank % 2](x))
+
+
+def optimizers_share_a_layer(run):
+    parts = run.model[:2], run.model[1:]
+    run.train(*(run.optimizer(part, part) for part in parts))
+
+
+def optimizer_holds_a_part_of_the_model(run):
+    run.train(run.optimizer(run.model[2]))
+
+
+def optimizer_holds_more_than_the_model(run):
+    run.train(run.optimizer(model=run.model[0]))
+
+
+def shared_block_with_reentrant_checkpoints(run):
+    def forward(x, rank):
+        x = run.model[0](x)
+        for _ in range(1 + 2 * rank):
+            x = checkpoint(run.model[1], x, use_reentrant=True)
+        return run.model[2](x)
+
+    run.train(run.optimizer(), forward=forward)
+
+
+def lazy_layers(run):
+    run.model = nn.Sequential(nn.LazyLinear(3), nn.LazyLinear(2))
+    run.train(run.optimizer(), forward=lambda x, _: run.model[0](x))
+    run.train(run.optimizer())
+
+
+def later_hook_changes_a_gradient(run):
+    def halve(parameter):
+        parameter.grad.mul_(0.5)
+
+    optimizer = run.optimizer()
+    run.model[1].weight.register_post_accumulate_grad_hook(halve)
+    run.train(optimizer)
+
+
+def only_an_earlier_pass_reaches_an_optimizer(run):
+    first, second = run.optimizer(run.model[0]), run.optimizer(run.model[1])
+    with first.no_sync() if run.is_distributed else nullcontext():
+        run.loss(0, lambda x, _: run.model[0](x)).backward()
+    run.loss(1, lambda x, _: run.model[1](x)).backward()
+    run.clip()
+    first.step()
+    second.step()
+
+
+def fail(_gradient):
+    raise MemoryError
+
+
+def pass_raises(run):
+    def forward(x, _):
+        return run.model[1:](x + hidden)
+
+    optimizer = run.optimizer()
+    for step in range(3):
+        hidden = run.model[0].bias * 1
+        hidden.register_hook(fail)
+        with pytest.raises(MemoryError):
+            run.loss(step, forward).backward()
+        run.clip()
+        for parameter in run.model[step:].parameters() if step else ():
+            parameter.grad.data.zero_()
+        run.loss(step).backward()
+        run.clip()
+        optimizer.step()
+
+
+def assigned_gradients(run):
+    optimizer = run.optimizer()
+    weight = run.model[0].weight
+    (weight.grad,) = torch.autograd.grad(run.loss(0), weight)
+    optimizer.step()
+    run.loss(1).backward()
+    weight.grad = weight.grad + torch.autograd.grad(run.loss(2), weight)[0]
+    optimizer.step()
+
+
+def closure(run):
+    def evaluate():
+        optimizer.zero_grad()
+        (loss := run.loss(0)).backward()
+        run.clip()
+        return loss
+
+    optimizer = run.optimizer()
+    for _ in range(2):
+        optimizer.step(evaluate)
+
+
+def copied_and_pickled(run):
+    optimizer = run.optimizer(run.model[1:])
+    for duplicate in (copy.deepcopy, lambda pair: pickle.loads(pickle.dumps(pair))):
+        run.model, optimizer = duplicate((run.model, optimizer))
+        run.train(optimizer)
+
+
+def compiled_step(run):
+    @torch.compile(backend="eager")
+    def compute_gradients(x):
+        run.model(x).square().mean().backward()
+
+    optimizer = run.optimizer()
+    for step in range(2):
+        compute_gradients(torch.cat([batch(rank, step) for rank in run.ranks]))
+        run.clip()
+        optimizer.step()
+
+
+def direct_call_of_the_engine(run):
+    optimizer = run.optimizer()
+    engine = torch.autograd.Variable._execution_engine
+    engine.run_backward((run.loss(0),), (torch.ones(()),), False, False, (), True, True)
+    run.clip()
+    optimizer.step()
+
+
+def unrelated_pass_on_another_thread(run):
+    def interrupt(_gradient):
+        thread = threading.Thread(target=torch.ones((), device="cpu", requires_grad=True).backward)
+        thread.start()
+        thread.join()
+
+    run.model[1].bias.register_hook(interrupt)
+    run.train(run.optimizer())
+
+
+def rank_without_data(run):
+    optimizers = [run.optimizer(run.model[0]), run.optimizer(run.model[1:])]
+    for step in range(3):
+        owner = step % run.hvd.size()
+        for optimizer in optimizers:
+            optimizer.zero_grad()
+            if run.is_distributed:
+                optimizer.set_weight(2 * (owner in run.ranks))
+        for index in range(2) if owner in run.ranks else ():
+            run.model[:2](batch(owner, index)).square().mean().backward()
+        nn.utils.clip_grad_norm_(run.model.parameters(), 0.1)
+        for optimizer in optimizers:
+            optimizer.step()
+
+
+def rank_joins(run):
+    optimizer = run.optimizer()
+    ranks = run.ranks
+    run.train(optimizer)
+    if 0 in ranks:
+        run.ranks = [0]
+        run.train(optimizer)
+    if run.is_distributed:
+        run.hvd.join()
+        run.hvd.broadcast_parameters(run.model, 0)
+        run.hvd.broadcast_optimizer_state(optimizer, 0)
+    run.ranks, run.seen = ranks, []
+    run.train(optimizer)
+
+
+LOOPS = [
+    undeclared_accumulation,
+    declared_accumulation,
+    unused_layers,
+    each_rank_reaches_another_optimizer,
+    optimizers_share_a_layer,
+    optimizer_holds_a_part_of_the_model,
+    optimizer_holds_more_than_the_model,
+    shared_block_with_reentrant_checkpoints,
+    lazy_layers,
+    later_hook_changes_a_gradient,
+    only_an_earlier_pass_reaches_an_optimizer,
+    pass_raises,
+    assigned_gradients,
+    closure,
+    copied_and_pickled,
+    compiled_step,
+    direct_call_of_the_engine,
+    unrelated_pass_on_another_thread,
+    rank_without_data,
+    rank_joins,
+]
+
+
+@pytest.mark.torch_version
+@pytest.mark.depends_on_size
+@pytest.mark.parametrize("loop", LOOPS)
+def test_loop_equals_one_process(hvd, loop, overlap):
+    compare(hvd, loop, overlap=overlap, bucket_cap_mb=80 / 2**20)
+
+
+@CPU
+@pytest.mark.parametrize(
+    "loop", [unused_layers, shared_block_with_reentrant_checkpoints, pass_raises, rank_without_data]
+)
+def test_options_keep_the_result(hvd, loop, overlap):
+    compare(hvd, loop, overlap=overlap, algorithm=hvd.ShardedUpdate())
+    compare(hvd, loop, overlap=overlap, gradient_as_bucket_view=True)
+    compare(hvd, loop, overlap=overlap, groups=2, gradient_predivide_factor=2.0)
+
+
+def test_random_loops_equal_one_process(hvd):
+    wrapped_loops.check_seeds(COUNT // (5 if torch.get_default_device().type == "cpu" else 20))
+
+
+@CPU
+@pytest.mark.parametrize("is_dense", [False, True])
+def test_sparse_gradients_accumulate(hvd, overlap, is_dense):
+    def loop(run):
+        run.model = nn.Embedding(8, 2, sparse=True)
+        _optimizer = run.optimizer(sparse_as_dense=is_dense)
+        for step in range(2):
+            run.loss(step, lambda x, _: run.model((4 + 3 * x).long())).backward()
+            run.seen.append(run.model.weight.grad.to_dense())
+
+    compare(hvd, loop, overlap=overlap)
+
+
+@SEVERAL
+@pytest.mark.parametrize("codec", ["FP16", "BF16", "Int8", "Int4", "OneBit", "TopK"])
+def test_discarded_pass_leaves_nothing_in_the_residuals(hvd, codec, overlap):
+    """The reference is a DistributedOptimizer that never sees the discarded passes."""
+    model = nn.Linear(128, 128, bias=False)
+    options = {"compression": hvd.TopK(share=0.1) if codec == "TopK" else getattr(hvd, codec)()}
+    optimizer = hvd.wrap_optimizer(sgd(model), model, overlap=overlap, **options)
+    expected = copy.deepcopy(model)
+    reference = hvd.DistributedOptimizer(sgd(expected), **options)
+    for step, x in enumerate(torch.randn(4, 8, 128)):
+        model(100 * x).square().mean().backward()
+        for module, each in ((model, optimizer), (expected, reference)):
+            (module if step % 2 else each).zero_grad()
+            module(x).square().mean().backward()
+            each.step()
+    assert_close(model.weight, expected.weight)
+
+
+def test_call_copies_weights_buffers_and_state_of_the_first_rank(hvd):
+    def build(rank):
+        torch.manual_seed(rank)
+        model = nn.Sequential(nn.LazyLinear(4), nn.Linear(4, 4))
+        model.register_buffer("noise", torch.randn(3))
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.1 + rank)
+        if rank == 0:
+            model(batch(0)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return model, optimizer
+
+    model, optimizer = build(hvd.rank())
+    optimizer = hvd.wrap_optimizer(optimizer, model)
+    assert isinstance(optimizer, hvd.DistributedOptimizer)
+    model(batch(0))
+    assert_close([model.state_dict(), optimizer.state_dict()], [x.state_dict() for x in build(0)])
+    hvd.broadcast_optimizer_state(optimizer, 0)
+    assert gradients(model) == [None] * 4
+
+
+@SEVERAL
+def test_process_set_leaves_other_ranks_local(hvd):
+    last = hvd.add_process_set([hvd.size() - 1])
+    model = make_model()
+    expected = copy.deepcopy(model)
+    optimizers = hvd.wrap_optimizer(sgd(model), model, process_set=last), sgd(expected)
+    for module, optimizer in zip((model, expected), optimizers, strict=True):
+        module(batch(hvd.rank())).sum().backward()
+        optimizer.step()
+    hvd.remove_process_set(last)
+    assert_close(model.state_dict(), expected.state_dict())
+
+
+def test_restore_continues_a_declared_accumulation(hvd, overlap):
+    def loop(run):
+        optimizer = run.optimizer(backward_passes_per_step=2)
+        run.loss(0).backward()
+        if run.is_distributed:
+            state = hvd.elastic.TorchState(run.model, optimizer)
+            state.commit()
+            run.train(optimizer, passes=2)
+            state.restore()
+            run.seen = []
+        run.loss(1).backward()
+        run.clip()
+        optimizer.step()
+
+    compare(hvd, loop, overlap=overlap)
+
+
+def test_dropped_optimizer_is_freed_and_stops_communicating(hvd):
+    run = Run(hvd, {"overlap": True})
+    optimizer = run.optimizer()
+    run.train(optimizer)
+    reference = weakref.ref(optimizer)
+    del optimizer
+    assert reference() is None
+    if hvd.rank() == 0:
+        run.loss(0).backward()
+
+
+@SEVERAL
+@pytest.mark.parametrize("others", [0, 1])
+def test_pass_on_one_rank_raises_on_all(hvd, overlap, others):
+    gc.collect()  # a single optimizer takes another path
+    run = Run(hvd, {"overlap": overlap})
+    optimizer, *_unused = run.optimizer(), *(Run(hvd, {}).optimizer() for _ in range(others))
+    run.train(optimizer)
+    with pytest.raises(hvd.UsageError, match=r"more backward passes on rank 0 than.*no_sync\(\)"):
+        run.train(optimizer, passes=2 if hvd.rank() == 0 else 1)
+
+
+@SEVERAL
+def test_pass_that_only_one_rank_discards_raises_on_all(hvd, overlap):
+    run = Run(hvd, {"overlap": overlap})
+    optimizer = run.optimizer()
+    run.loss(0).backward()
+    if hvd.rank() == 0:
+        optimizer.zero_grad()
+    with pytest.raises(hvd.UsageError, match=r"has discarded.*no_sync\(\)"):
+        run.loss(1).backward()
+
+
+@SEVERAL
+def test_steps_of_different_optimizers_raise(hvd):
+    run = Run(hvd, {})
+    optimizers = [run.optimizer(layer) for layer in run.model]
+    with pytest.raises(hvd.UsageError, match="calls of different optimizers"):
+        optimizers[hvd.rank() % 2].step()
+
+
+@SEVERAL
+def test_optimizer_that_a_rank_has_dropped_matters_only_if_a_pass_reaches_it(hvd):
+    run = Run(hvd, {"overlap": False})
+    dropped = run.optimizer(backward_passes_per_step=2)
+    run.loss(0).backward()
+    if hvd.rank() == 1:
+        del dropped
+    compare(hvd, declared_accumulation)
+    other = Run(hvd, {"overlap": False})
+    _optimizer = other.optimizer()
+    with pytest.raises(hvd.UsageError, match="an optimizer that is missing on rank 1"):
+        (run.loss(0) + other.loss(0)).backward()
+
+
+def test_weight_after_the_pass_raises(hvd):
+    run = Run(hvd, {})
+    optimizer = run.optimizer()
+    run.loss(0).backward()
+    optimizer.set_weight(1 + hvd.rank())
+    with pytest.raises(hvd.UsageError, match="call it before the step's first backward pass"):
+        optimizer.step()
+
+
+def test_clipping_an_incomplete_accumulation_warns(hvd):
+    run = Run(hvd, {})
+    with pytest.warns(RuntimeWarning, match=r"call optimizer.synchronize\(\) first$"):
+        run.train(run.optimizer(backward_passes_per_step=2))
+
+
+@CPU
+def test_warning_of_distributed_optimizer_names_the_call(hvd):
+    run = Run(hvd, {})
+    with pytest.warns(RuntimeWarning, match="hvd.wrap_optimizer"):
+        run.train(hvd.DistributedOptimizer(sgd(run.model), check_replicas=False))
+
+
+def test_options_that_break_the_rule_are_rejected_with_the_reason(hvd, servers):
+    model = make_model()
+    local = hvd.LocalSGD(every=2), hvd.Gossip(), hvd.ParameterServer()
+    operators = hvd.Sum, hvd.Min, hvd.Max, hvd.Product, hvd.Adasum
+    for options, reason in [
+        *(({"op": op}, "only an average") for op in operators),
+        *(({"algorithm": each}, "never averages") for each in local),
+        ({"algorithm": hvd.PowerSGD()}, "once per step"),
+        ({"step_in_backward": True}, "frees the gradients"),
+        ({"named_parameters": []}, "Remove named_parameters"),
+    ]:
+        with pytest.raises(hvd.UsageError, match=reason):
+            hvd.wrap_optimizer(sgd(model), model, **options)
+    with pytest.raises(hvd.UsageError, match="Pass the model itself"):
+        hvd.wrap_optimizer(sgd(model), model.named_parameters())
+    with pytest.raises(hvd.UsageError, match="only an average"):
+        hvd.wrap_optimizer(sgd(model), model).op = hvd.Sum
+
+
+@SEVERAL
+def test_different_models_raise(hvd):
+    model = make_model()[: 3 if hvd.rank() == 0 else 2]
+    with pytest.raises(hvd.MismatchError, match=r"rank 0 has '2\.bias', which rank 1 lacks"):
+        hvd.wrap_optimizer(sgd(model), model)
