@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from hora import runtime
 from hora.data.async_loader import read_ahead as prefetch
 from hora.data.balanced_batches import BalancedBatches
+from hora.data.epoch_check import EpochCheck
 from hora.data.sampler import DistributedSampler
 from hora.errors import UsageError
 
@@ -22,7 +23,8 @@ class DistributedDataLoader(DataLoader[T_co]):
 
     The epoch advances when a pass reaches its second batch or its end, so ``next(iter(loader))`` on
     one rank leaves all ranks in the same epoch. If one rank alone reads further, call ``set_epoch``
-    on all ranks before the next pass.
+    on all ranks before the next pass. ``loader.sampler.set_epoch`` has the same effect. hora warns
+    if ranks that train together are in different epochs, which it checks in passes 1, 2, 4, 8, ...
 
     All ranks get the same number of batches. With ``drop_last=False``, a few samples repeat if the
     dataset does not divide evenly, and the last batch may be short. With ``drop_last=True``, every
@@ -56,6 +58,7 @@ class DistributedDataLoader(DataLoader[T_co]):
     _read_ahead = 0
     _states = 0  # number of state_dict and load_state_dict calls
     _balanced: BalancedBatches | None = None
+    _epoch_check: EpochCheck | None = None
 
     def __init__(
         self,
@@ -111,12 +114,13 @@ class DistributedDataLoader(DataLoader[T_co]):
         else:
             options |= {"batch_size": batch_size, "sampler": self._order, "drop_last": drop_last}
         super().__init__(dataset, **options)
+        vars(self)["sampler"] = self._order  # beside a batch sampler, PyTorch sets an unused one
 
     def __iter__(self) -> Any:
-        epoch = self._next_epoch
+        epoch = self._take_next_epoch()
         states = self._states
         undo = self._order.bookmark()
-        self._order.set_epoch(epoch)
+        self._order._rewind_to(epoch)
         rewind = self._order.bookmark()
         has_advanced = False
         if subset_check := self._order._subset_check:
@@ -136,13 +140,27 @@ class DistributedDataLoader(DataLoader[T_co]):
             raise
         if not has_advanced:
             self._advance_epoch(epoch)
-        self._order.set_epoch(self._next_epoch)
+        self._order._rewind_to(self._take_next_epoch())
+
+    def _take_next_epoch(self) -> int:
+        """Returns the epoch of the next pass, which the script may have set through the sampler."""
+        if self._order._requested_epoch is not None:
+            self._set_next_epoch(self._order._requested_epoch)
+        return self._next_epoch
+
+    def _set_next_epoch(self, epoch: int) -> None:
+        self._next_epoch, self._order._requested_epoch = epoch, None
 
     def _batches(self) -> Iterator[Any]:
         batches: Iterator[Any] = super().__iter__()
         if self._read_ahead and not self.num_workers:
             batches = prefetch(_with_caller_devices(batches), self._read_ahead)
-        return self._balanced.measured(batches) if self._balanced else batches
+        if self._balanced:
+            batches = self._balanced.measured(batches)
+        order = self._order
+        position = f"sample {order._first}" + (f" of epoch {order.epoch}" if order.shuffle else "")
+        self._epoch_check = self._epoch_check or EpochCheck()
+        return self._epoch_check.watch(batches, len(order.dataset), position)
 
     @property
     def _recorded_size(self) -> int:
@@ -157,9 +175,9 @@ class DistributedDataLoader(DataLoader[T_co]):
 
     def set_epoch(self, epoch: int) -> None:
         """Sets the epoch of the next pass, for example on resuming. Each later pass adds one."""
-        self._next_epoch = epoch
+        self._set_next_epoch(epoch)
         if epoch != self._order.epoch:
-            self._order.set_epoch(epoch)
+            self._order._rewind_to(epoch)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the epoch, the seed and the number of processed samples; equal on all ranks."""
@@ -176,7 +194,7 @@ class DistributedDataLoader(DataLoader[T_co]):
             self._order.rank = runtime.rank()
         self._states += 1
         self._order.load_state_dict(state)
-        self._next_epoch = self._order.epoch
+        self._set_next_epoch(self._order.epoch)
 
 
 def _with_caller_devices(batches: Iterator[Any]) -> Iterator[Any]:

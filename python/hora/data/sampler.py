@@ -59,6 +59,7 @@ class DistributedSampler(Sampler[int]):
     _draw: WeightedDraw | None = None
     _classes: torch.Tensor | None = None
     _subset_check: SubsetCheck | None = None
+    _requested_epoch: int | None = None  # from set_epoch, until a DistributedDataLoader takes it
     # For elastic states: whether a pass is in progress, and what to call when the next one starts.
     _is_in_pass = False
     _on_next_pass: Callable[[], None] | None = None
@@ -188,6 +189,10 @@ class DistributedSampler(Sampler[int]):
 
         The epoch of a loaded state resumes where it stopped; other epochs start from the beginning.
         """
+        self._requested_epoch = epoch
+        self._rewind_to(epoch)
+
+    def _rewind_to(self, epoch: int) -> None:
         self._select_epoch(epoch)
         self.processed_num = self._first
 
