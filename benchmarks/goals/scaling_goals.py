@@ -32,7 +32,7 @@ from benchmarks.goals.results import (
     format_size,
     processor_vendor,
 )
-from benchmarks.goals.scaling_steps import Gradients
+from benchmarks.goals.scaling_steps import SYNCHRONIZED, WRAPPED, Gradients
 from benchmarks.goals.sentences import labeled_sentences
 from benchmarks.gpu.resnet import resnet50
 
@@ -187,14 +187,18 @@ def time_emulated(
     return time_steps(bench, started, rounds=5, is_distant=is_distant)
 
 
+def switch_step_s(hosts: int) -> float:
+    """Returns a step time whose backward pass is about as long as the transfer on the switch."""
+    return 4 / 3 * (hosts - 1) / hosts
+
+
 def emulated_steps(bench: Bench, hosts: int) -> tuple[float, dict[str, dict[str, Step]]]:
     """Returns the time of a step without communication, and the steps of each case and library.
 
     A run measures each figure only once.
     """
     if (key := ("emulated steps", hosts)) not in bench.shared:
-        # The backward pass lasts about as long as the transfer of dense gradients.
-        step_s = QUICK_STEP_S if bench.is_quick else 4 / 3 * (hosts - 1) / hosts
+        step_s = QUICK_STEP_S if bench.is_quick else switch_step_s(hosts)
         cases = {}
         setup = replace(SWITCH, hosts=hosts)
         with emulated(bench, setup) as network, training_jobs(bench, network) as started:
@@ -344,19 +348,30 @@ def slowed_efficiency(
     bench: Bench, setup: Setup, gradients: Gradients, step_s: float
 ) -> dict[str, float]:
     """Like ``emulated_efficiency``, but the step and the network are slower by ``TIME_FACTOR``."""
+    setup, step_s = slowed(bench, setup, step_s)
+    return emulated_efficiency(bench, setup, gradients, step_s)
+
+
+def slowed(bench: Bench, setup: Setup, step_s: float) -> tuple[Setup, float]:
     factor = 1 if bench.is_quick else TIME_FACTOR
     uplink_mbit = setup.uplink_mbit // factor
     setup = replace(setup, delay_ms=factor * setup.delay_ms, uplink_mbit=uplink_mbit)
-    return emulated_efficiency(bench, setup, gradients, factor * step_s)
+    return setup, factor * step_s
+
+
+def distant_cases() -> Iterator[tuple[str, Gradients, Setup, float]]:
+    """Yields the name, the model, the network and the step time of each case."""
+    resnet, bert = emulated_gradients()
+    for gradients, hosts, round_trip_ms, step_s in ((resnet, 4, 24, 0.6), (bert, 6, 40, 0.9)):
+        case = f"{gradients.name}, {hosts} distant hosts ({round_trip_ms} ms)"
+        setup = replace(DISTANT, hosts=hosts, delay_ms=round_trip_ms / 2)
+        yield case, gradients, setup, step_s
 
 
 @goal("T7")
 def scaling_on_distant_hosts(bench: Bench) -> None:
     """Scaling efficiency on distant hosts, with emulated computation."""
-    resnet, bert = emulated_gradients()
-    for gradients, hosts, round_trip_ms, step_s in ((resnet, 4, 24, 0.6), (bert, 6, 40, 0.9)):
-        case = f"{gradients.name}, {hosts} distant hosts ({round_trip_ms} ms)"
-        setup = replace(DISTANT, hosts=hosts, delay_ms=round_trip_ms / 2)
+    for case, gradients, setup, step_s in distant_cases():
         with bench.part():
             percent = slowed_efficiency(bench, setup, gradients, step_s)
             check_efficiency(bench, case, percent, 90)
@@ -408,3 +423,42 @@ def compiled_model_scaling(bench: Bench) -> None:
     bench.at_least("efficiency over that of the eager model", ratio, 1)
     ratio = seconds[COMPILED][DDP_ON_GLOO] / seconds[COMPILED_BY_HORA]["hora"]
     bench.at_least(f"speedup over {DDP_ON_GLOO}", ratio, 1)
+
+
+def script_efficiencies(
+    bench: Bench, setup: Setup, cases: dict[str, Gradients], step_s: float, other: str
+) -> Iterator[tuple[str, float]]:
+    """Yields each case with its efficiencies, and the points that wrap_optimizer gains."""
+    step_s = QUICK_STEP_S if bench.is_quick else step_s
+    scripts = {WRAPPED: WRAPPED, other or "DistributedOptimizer": other}
+    with emulated(bench, setup) as network, ExitStack() as stack:
+        started = {name: stack.enter_context(forked_job(network, "hora")) for name in scripts}
+        for name, job in started.items():
+            job.call(scaling_steps.select_script, scripts[name])
+        for case, gradients in cases.items():
+            steps = time_emulated(bench, started, gradients, step_s, is_distant=setup.delay_ms > 0)
+            percent = {name: 100 * step_s / step.seconds for name, step in steps.items()}
+            wrapped, unwrapped = percent.values()
+            yield f"{case}, {wrapped:.1f} % against {unwrapped:.1f} %", wrapped - unwrapped
+
+
+@goal("W1")
+def wrapped_scaling_on_switch(bench: Bench) -> None:
+    """The cases of T1 with wrap_optimizer, against DistributedOptimizer."""
+    for hosts in host_counts(bench):
+        cases = {f"{each.name}, {hosts} hosts": each for each in emulated_gradients()}
+        setup = replace(SWITCH, hosts=hosts)
+        with bench.part():
+            for case, gain in script_efficiencies(bench, setup, cases, switch_step_s(hosts), ""):
+                bench.at_least(f"{case}, gain in efficiency", gain, -2, "%")
+
+
+@goal("W7")
+def wrapped_scaling_on_distant_hosts(bench: Bench) -> None:
+    """The cases of T7 with wrap_optimizer, against a script that calls synchronize()."""
+    for case, gradients, real_setup, real_step_s in distant_cases():
+        setup, step_s = slowed(bench, real_setup, real_step_s)
+        cases = {case: gradients}
+        with bench.part():
+            for text, gain in script_efficiencies(bench, setup, cases, step_s, SYNCHRONIZED):
+                bench.at_least(f"{text}, gain in efficiency", gain, 0, "%")

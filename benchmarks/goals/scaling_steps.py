@@ -23,8 +23,11 @@ DDP_BUCKET_MB = 25  # PyTorch's default
 BACKWARD_SHARE = 2 / 3  # of a step without communication
 EMBEDDING_WIDTH = 768
 USED_ROWS = 16  # a batch uses one in this many rows of an embedding
+WRAPPED = "wrap_optimizer"
+SYNCHRONIZED = "synchronize()"  # a DistributedOptimizer in a script that could clip its gradients
 
 _steps: list[Call] = []  # runs a step, and returns a checksum of its result
+_script = ""  # WRAPPED, SYNCHRONIZED, or "" for a plain script
 
 
 @dataclass(frozen=True)
@@ -114,9 +117,26 @@ def init(library: str) -> None:
         worker.init(library)
 
 
+def select_script(script: str) -> None:
+    """Selects how the steps that are prepared from now on use hora."""
+    global _script  # noqa: PLW0603
+    _script = script
+
+
+def _update(optimizer: Any) -> None:
+    if _script == SYNCHRONIZED:
+        optimizer.synchronize()
+        with optimizer.skip_synchronize():
+            optimizer.step()
+    else:
+        optimizer.step()
+
+
 def _distribute(
     model: nn.Module, optimizer: torch.optim.Optimizer, **ddp_options: Any
 ) -> tuple[nn.Module, torch.optim.Optimizer]:
+    if _script == WRAPPED:
+        return model, worker.hvd.wrap_optimizer(optimizer, model)
     if worker.hvd:
         return model, worker.hvd.DistributedOptimizer(optimizer, model.named_parameters())
     if dist.is_initialized():
@@ -133,7 +153,7 @@ def prepare_emulated(gradients: Gradients, step_s: float) -> None:
     def step() -> None:
         optimizer.zero_grad()
         model(torch.zeros(1, requires_grad=True)).sum().backward()
-        optimizer.step()
+        _update(optimizer)
 
     def check() -> float:
         mean = torch.tensor((worker.size + 1) / 2)
@@ -161,7 +181,7 @@ def prepare_real(workload: models.Workload, backend: str = "") -> None:
     def step() -> None:
         optimizer.zero_grad()
         workload.loss(model(inputs), targets).backward()
-        optimizer.step()
+        _update(optimizer)
 
     _steps[:] = step, lambda: sum(x.detach().double().sum().item() for x in model.parameters())
 
