@@ -53,6 +53,7 @@ nav:
       - Collectives: guides/benchmarks-collectives.md
   - Concepts:
       - Data parallelism: concepts/data-parallelism.md
+      - Averaging in the backward pass: concepts/wrap-optimizer.md
       - The optimizer's step: concepts/optimizer-step.md
       - Hierarchical allreduce: concepts/hierarchical.md
       - Imbalanced data: concepts/imbalanced-data.md

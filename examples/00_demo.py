@@ -82,10 +82,8 @@ def make_runs(alphabet_size: int) -> tuple[Run, ...]:
         # A large epsilon keeps AdamW from amplifying the rounding errors of tiny gradients.
         return torch.optim.AdamW(module.parameters(), lr=2e-3, eps=1e-4)
 
-    averaging_optimizer = hvd.DistributedOptimizer(adamw(averaged), averaged.named_parameters())
-    sharding_optimizer = hvd.DistributedOptimizer(
-        adamw(sharded), sharded.named_parameters(), algorithm=hvd.ShardedUpdate()
-    )
+    averaging_optimizer = hvd.wrap_optimizer(adamw(averaged), averaged)
+    sharding_optimizer = hvd.wrap_optimizer(adamw(sharded), sharded, algorithm=hvd.ShardedUpdate())
     return (
         Run("one process", single, adamw(single), ranks=1),
         Run("DDP on Gloo", DistributedDataParallel(on_gloo), adamw(on_gloo), hvd.size()),

@@ -246,13 +246,10 @@ def train_together(args: argparse.Namespace, data: Splits | None = None) -> Trai
     test_sampler = hvd.DistributedSampler(test_set, shuffle=False, even=False)
     test_loader = DataLoader(test_set, batch_size=512, sampler=test_sampler)
 
-    # The model differs between the ranks until the broadcast.
+    # The model differs between the ranks until wrap_optimizer copies that of rank 0.
     model = make_model(args.seed + hvd.rank(), pixels=train_set.tensors[0].shape[1])
-    optimizer = hvd.DistributedOptimizer(
-        make_optimizer(model, args), named_parameters=model.named_parameters()
-    )
-    hvd.broadcast_parameters(model, root_rank=0)
-    hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+    optimizer = make_optimizer(model, args)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
 
     with ProgressReporter(args.epochs, len(loader)) as report:
         seconds = 0.0

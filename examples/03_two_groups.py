@@ -31,6 +31,7 @@ def train(group: hvd.ProcessSet, algorithm: hvd.Strategy) -> float:
     labels = torch.tensor(digits.target)
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    # LocalSGD averages parameters instead of gradients, so wrap_optimizer does not apply.
     optimizer = hvd.DistributedOptimizer(
         torch.optim.Adam(model.parameters(), lr=0.003),
         model.named_parameters(),

@@ -29,14 +29,14 @@ def make_model() -> nn.Module:
 def train_distributed(*, weighted: bool) -> nn.Module:
     """Trains for one epoch on the data of all ranks."""
     model = make_model()
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), LR))
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), LR), model)
     inputs, targets = make_data(hvd.rank())
     for start in range(0, len(make_data(0)[0]), BATCH_SIZE):
         batch = slice(start, start + BATCH_SIZE)
         optimizer.zero_grad()
         if weighted:
             optimizer.set_weight(len(inputs[batch]))
-        if len(inputs[batch]):
+        if len(inputs[batch]) or not weighted:  # only a rank with weight 0 may skip the pass
             nn.functional.mse_loss(model(inputs[batch]), targets[batch]).backward()
         optimizer.step()
     return model

@@ -30,11 +30,8 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, codec: hvd.Codec | None) -
     """Trains a digit classifier and returns its test accuracy."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
-        model.named_parameters(),
-        compression=codec or hvd.Compression.none,
-    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    optimizer = hvd.wrap_optimizer(optimizer, model, compression=codec or hvd.Compression.none)
     generator = torch.Generator().manual_seed(hvd.rank())
     for _ in range(STEPS):
         indices = torch.randint(

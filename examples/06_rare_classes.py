@@ -38,9 +38,8 @@ def train(train_set: TensorDataset, test_set: TensorDataset, weights: torch.Tens
     """Trains on all ranks and returns the test accuracy."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model.named_parameters()
-    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
     loader = hvd.DistributedDataLoader(train_set, BATCH_SIZE // hvd.size(), weights=weights)
     for _ in range(EPOCHS):
         for inputs, targets in loader:

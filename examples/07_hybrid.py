@@ -58,11 +58,8 @@ def train_distributed() -> tuple[list[float], int]:
     data_parallel_sets = [hvd.add_process_set(range(p, hvd.size(), SHARDS)) for p in range(SHARDS)]
     replica = hvd.rank() // SHARDS
     model = ShardedMLP(shard, SHARDS)
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
-        model.named_parameters(),
-        process_set=data_parallel_sets[shard],
-    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    optimizer = hvd.wrap_optimizer(optimizer, model, process_set=data_parallel_sets[shard])
     losses = []
     for pixels, labels in batches():
         optimizer.zero_grad()

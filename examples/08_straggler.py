@@ -24,6 +24,7 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, staleness: float) -> tuple
     """Trains for SECONDS and returns the test accuracy and the samples per second."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    # No rank holds the averaged gradients, so wrap_optimizer does not apply.
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
         model.named_parameters(),

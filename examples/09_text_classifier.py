@@ -169,10 +169,8 @@ def encode(texts: Texts, vocab: dict[str, int]) -> TensorDataset:
 
 
 def train(model: nn.Module, training: TensorDataset, args: argparse.Namespace) -> None:
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.AdamW(model.parameters(), args.lr, fused=True), model.named_parameters()
-    )
-    hvd.broadcast_parameters(model, root_rank=0)
+    optimizer = torch.optim.AdamW(model.parameters(), args.lr, fused=True)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
     loader = hvd.DistributedDataLoader(training, args.batch_size // hvd.size(), drop_last=True)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, args.lr, args.epochs * len(loader))
     model.train()

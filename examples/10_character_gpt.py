@@ -48,9 +48,8 @@ def compute_loss(model: nn.Module, sequences: torch.Tensor) -> torch.Tensor:
 
 
 def train(model: nn.Module, text: torch.Tensor) -> None:
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.AdamW(model.parameters(), LR, fused=True), model.named_parameters()
-    )
+    optimizer = torch.optim.AdamW(model.parameters(), LR, fused=True)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, LR, STEPS)
     generator = torch.Generator().manual_seed(hvd.rank())  # each rank samples different sequences
     for step in range(1, STEPS + 1):
@@ -58,10 +57,8 @@ def train(model: nn.Module, text: torch.Tensor) -> None:
         optimizer.zero_grad()
         loss = compute_loss(model, text[starts + torch.arange(CONTEXT + 1)])
         loss.backward()
-        optimizer.synchronize()  # average the gradients before clipping them
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        with optimizer.skip_synchronize():
-            optimizer.step()
+        optimizer.step()
         scheduler.step()
         if step % 50 == 0:
             hvd.print_rank0(f"step {step}: loss {hvd.metric_average(loss):.2f}")

@@ -28,9 +28,8 @@ def train(lr: float) -> float:
     labels = torch.tensor(digits.target)
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr, momentum=0.9), model.named_parameters()
-    )
+    optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
     train_set = TensorDataset(pixels[TEST_SIZE:], labels[TEST_SIZE:])
     loader = hvd.DistributedDataLoader(train_set, BATCH_SIZE // hvd.size())
     for _ in range(EPOCHS):

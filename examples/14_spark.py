@@ -46,9 +46,8 @@ def train(folder: str) -> float:
     hvd.init()
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model.named_parameters()
-    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
     loader = hvd.DistributedDataLoader(read(f"{folder}/training"), BATCH_SIZE // hvd.size())
     for _ in range(EPOCHS):
         for pixels, labels in loader:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections import OrderedDict
 from copy import deepcopy
 from pathlib import Path
@@ -18,6 +19,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 SAMPLES = 64
 INPUTS = 4
 CLASSES = 3
+_BUILDS_OPTIMIZER = "DistributedOptimizer|wrap_optimizer|not wrapped"
 
 
 class Net(nn.Sequential):
@@ -45,7 +47,7 @@ class ExampleEnv:
         if is_model_parallel:  # all ranks read the same samples
             rank = 0
         # All ranks get the same model, unless the example broadcasts it itself.
-        torch.manual_seed(rank if "broadcast_parameters(model" in text else 0)
+        torch.manual_seed(rank if "broadcast_parameters(model" in text or "wrap_opt" in text else 0)
         model: nn.Module = Net()
         if is_model_parallel:
             model = nn.Sequential(nn.Linear(INPUTS, 8), nn.ReLU(), nn.Linear(8, CLASSES))
@@ -77,8 +79,10 @@ class ExampleEnv:
         if "torch.load(path))" in text:  # continues an example that has saved the model
             torch.save(model.state_dict(), self.names["path"])
         # assumes a wrapped optimizer
-        if "DistributedOptimizer" not in text and "optimizer" in text:
-            self.names["optimizer"] = hvd.DistributedOptimizer(self.names["optimizer"])
+        if "optimizer" in text and not re.search(_BUILDS_OPTIMIZER, text):
+            self.names["optimizer"] = hvd.wrap_optimizer(self.names["optimizer"], model)
+        if '"scheduler": scheduler' in text:
+            self.names["scheduler"] = torch.optim.lr_scheduler.StepLR(self.names["optimizer"], 5)
         self._batches = batches
         self.names["loss"] = self.loss_of(batches[0])
 
