@@ -6,6 +6,7 @@ import pytest
 import torch
 from hora.torch.operations.residual_guard import ResidualGuard
 from hora.torch.operations.tensor_lists import are_zero
+from hora.torch.optimizer.reducer.pruning_masks import PruningMasks
 from torch import nn
 from torch.nn.utils import prune
 
@@ -105,6 +106,19 @@ def test_pruned_gradients_are_averaged(hvd):
     optimizer.synchronize()
     expected = values * model[0].weight_mask * (hvd.size() - 1) / 2
     torch.testing.assert_close(model[0].weight_orig.grad, expected)
+
+
+def test_selecting_unpruned_values_needs_about_the_memory_of_the_gradient():
+    layer = nn.Linear(128, 128).cuda()
+    mask = torch.arange(128 * 128, device="cuda").view(128, 128) % 16 == 0
+    prune.custom_from_mask(layer, "weight", mask)
+    unpruned = PruningMasks(layer).get(layer.weight_orig)
+    gradient = layer.weight_orig.detach().T
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    values = unpruned.select(gradient)
+    assert torch.cuda.max_memory_allocated() - before < 1.25 * gradient.nbytes
+    assert torch.equal(values[0], gradient[mask])
 
 
 def test_only_zeros_count_as_zero():

@@ -20,16 +20,20 @@ class UnprunedIndices(NamedTuple):
 
     def select(self, gradient: torch.Tensor) -> torch.Tensor:
         """Returns the unpruned values. Keeps the dimension count, because codecs skip vectors."""
-        if gradient.is_cuda:  # indexing with a mask would wait for the size of the result
-            counts = torch.arange(1, self.numel + 1, device=gradient.device)
-            values = gradient.take(torch.searchsorted(self.mask.flatten().cumsum(0), counts))
-        else:
-            values = gradient[self.mask]
+        # On a GPU, indexing with a mask would wait for the size of the result.
+        values = gradient.take(self._flat_indices()) if gradient.is_cuda else gradient[self.mask]
         return values.view([1] * (gradient.dim() - 1) + [-1])
 
     def scatter(self, values: torch.Tensor) -> torch.Tensor:
         """Returns a tensor with ``values`` at the unpruned elements and zeros elsewhere."""
         return values.new_zeros(self.mask.shape).masked_scatter_(self.mask, values)
+
+    def _flat_indices(self) -> torch.Tensor:
+        # mask.cumsum() would allocate two int64 tensors of the mask's size.
+        dtype = torch.int32 if self.numel < torch.iinfo(torch.int32).max else torch.int64
+        totals = self.mask.flatten().to(dtype).cumsum_(0)
+        counts = torch.arange(1, self.numel + 1, dtype=dtype, device=self.mask.device)
+        return torch.searchsorted(totals, counts)
 
 
 class PruningMasks:
