@@ -30,10 +30,14 @@ def with_copy_of(own: Any, gathered: list[Any]) -> list[Any]:
 def _copy(obj: Any) -> Any:
     """Copies by pickling, because ``deepcopy`` rejects objects such as a tensor with a graph."""
     stream = io.BytesIO()
-    pickler = _CopyPickler(stream)
-    pickler.dump(obj)
+    definitions: list[Any] = []
+    _CopyPickler(stream, definitions).dump(obj)
     stream.seek(0)
-    return _CopyUnpickler(stream, pickler.definitions).load()
+    return _CopyUnpickler(stream, definitions).load()
+
+
+class _Definition:
+    """The name under which a stream refers to a class or a function, with its index."""
 
 
 class _CopyPickler(Pickler):  # type: ignore[misc]
@@ -43,21 +47,23 @@ class _CopyPickler(Pickler):  # type: ignore[misc]
     changes of the script's global variables.
     """
 
-    def __init__(self, stream: io.BytesIO) -> None:
+    def __init__(self, stream: io.BytesIO, definitions: list[Any]) -> None:
         super().__init__(stream, pickle.HIGHEST_PROTOCOL)
-        self.definitions: dict[int, Any] = {}
+        self._definitions = definitions
 
-    def persistent_id(self, obj: Any) -> int | None:
-        if not isinstance(obj, (type, FunctionType)):
-            return None
-        self.definitions[id(obj)] = obj
-        return id(obj)
+    # Unlike persistent_id, this method is not called for numbers, strings and plain containers.
+    def reducer_override(self, obj: Any) -> Any:
+        if obj is _Definition or not isinstance(obj, (type, FunctionType)):
+            return NotImplemented
+        self._definitions.append(obj)
+        return _Definition, (len(self._definitions) - 1,)
 
 
 class _CopyUnpickler(pickle.Unpickler):
-    def __init__(self, stream: io.BytesIO, definitions: dict[int, Any]) -> None:
+    def __init__(self, stream: io.BytesIO, definitions: list[Any]) -> None:
         super().__init__(stream)
         self._definitions = definitions
 
-    def persistent_load(self, key: int) -> Any:
-        return self._definitions[key]
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return self._definitions.__getitem__ if found is _Definition else found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import os
 import re
 import subprocess
@@ -9,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from hora.horovod.objects import with_copy_of
 from hora.launch.options.horovod_variables import python_path_with_alias
 from support.jobs.fork_server import forked_python
 
@@ -233,6 +235,14 @@ def test_allgather_object_copies_the_own_object_only_under_horovods_name(folder:
     (folder / "own.py").write_text(OBJECTS)
     done = run("hora.launch", "--horovod", "-np", "2", "own.py", cwd=folder, python=forked_python())
     assert done.returncode == 0, done.stderr
+
+
+def test_copy_of_the_own_object_makes_no_python_call_per_number() -> None:
+    own = [{"id": index, "box": [index / 2, 1.0]} for index in range(1000)]
+    with cProfile.Profile() as profile:
+        (copy,) = with_copy_of(own, [own])
+    assert copy == own
+    assert sum(entry.callcount for entry in profile.getstats()) < len(own)
 
 
 def test_launch_module_is_horovodrun(folder: Path) -> None:
