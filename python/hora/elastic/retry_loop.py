@@ -39,6 +39,7 @@ from hora.membership.root_cause import find_rank_loss, unwrap_error
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
+    has_run_collectives,
     registration_batches,
     remove_process_set,
     unregistered,
@@ -147,6 +148,7 @@ class _Call:
     # A new process registers the process sets of its first call before it meets the other ranks.
     _first_sets: ClassVar[list[list[ProcessSet]]] = []
     _early_sets: ClassVar[list[list[ProcessSet]]] = []  # those before its first collective
+    _has_setup_collectives = False  # the script has run a collective before its first call
     _needs_reset = False  # a group has formed since the last sync, possibly in a skipped call
 
     def __init__(self, state: Recoverable, signature: str) -> None:
@@ -160,6 +162,7 @@ class _Call:
         if not (stages.index or stages.is_nested) or not detect.session.may_replace_ranks():
             _Call._first_sets = self._sets
             _Call._early_sets = registration_batches(before_collectives=True)
+            _Call._has_setup_collectives = has_run_collectives()
         elif self._sets == _fitting(_Call._first_sets):  # the group may grow again
             self._sets = _Call._first_sets
 
@@ -205,18 +208,38 @@ class _Call:
         elastic_stalls.is_admitting = is_new_group
         self._has_reset_first = False
         setup = None
+        resets_at_once = is_new_group and self._may_reset_at_once()
         if is_new_group and attempts.has_contexts:  # a new process runs its setup code alone
             _add_missing(_Call._first_sets)
+        elif resets_at_once:
+            self._start_stage()
+            self._state.on_reset()
+            wait_for_device()
         elif is_new_group:
             _add_missing(_Call._early_sets)
             setup = Setup(lambda: _add_next(_Call._first_sets), self._reset_first)
         replay = stages.catch_up(setup)
+        if resets_at_once:  # the state of a replay replaces the effect of the callbacks
+            _Call._needs_reset = replay is not None
         if is_new_group:
             _add_missing(_Call._first_sets)
         elastic_stalls.is_admitting = False
         if detect.is_elastic() and (is_new_group or not stages.is_nested):
             detect.session.send_to_launcher(RanksArrived())
         return replay
+
+    def _may_reset_at_once(self) -> bool:
+        """Returns whether the reset callbacks have the same effect before and after the arrival.
+
+        A new process may then wait for them in a way that hora cannot see, such as for a file.
+        """
+        return not (
+            attempts.has_contexts
+            or self._hooks._resumes_before_reset
+            or self._sets
+            or _Call._first_sets
+            or _Call._has_setup_collectives  # the callbacks may need the initial sequence counters
+        )
 
     def _reset_first(self) -> None:
         """Runs the reset callbacks for a new process that waits for their collectives.

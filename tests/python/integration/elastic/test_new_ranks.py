@@ -39,6 +39,45 @@ def test_reset_callbacks_run_first_only_if_a_new_rank_waits_for_them(tmp_path, c
     assert job.output.count(f"counted {size} ranks") == size, job.output
 
 
+WAITS_FOR_FILE = """
+import os, pathlib, signal, sys, time
+import hora, hora.elastic
+from hora.elastic.state import BaseObjectState
+
+killed, shard = pathlib.Path(sys.argv[1], "killed"), pathlib.Path(sys.argv[1], "shard")
+is_replacement = killed.exists()
+hora.init()
+while is_replacement and not shard.exists():
+    time.sleep(0.01)
+
+def on_reset():
+    state.resets += 1
+    shard.touch()
+
+@hora.elastic.run
+def train(state):
+    state.commit()
+    if hora.rank() == 1 and not is_replacement:
+        killed.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    hora.barrier()
+
+state = BaseObjectState(resets=0)
+state.register_reset_callbacks([on_reset])
+train(state)
+print(f"resets: {state.resets}")
+"""
+
+
+def test_new_rank_may_wait_for_a_file_from_a_reset_callback(tmp_path):
+    (tmp_path / "rank.py").write_text(WAITS_FOR_FILE)
+    options = ["-np=2", "--min-np=2", "--spares=0", "--reset-limit=1", "--stall-abort=30"]
+    script = [sys.executable, str(tmp_path / "rank.py"), str(tmp_path)]
+    command = [sys.executable, "-m", "hora.launch", *options, *script]
+    job = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert (job.returncode, job.stdout.count("resets: 1")) == (0, 2), job.stderr
+
+
 def test_survivors_on_two_hosts_match_the_warm_up_step_of_a_new_rank(two, tmp_path):
     script = [sys.executable, str(OTHER_SETUP), str(tmp_path), "late warm-up"]
     job = two.start("h1", two.horarun("-H", "h1:1,h2:2", "--min-np=3", "--spares=0", *script))
