@@ -43,6 +43,8 @@ def make_data(kind: str, dataset: Any, batch_size: int) -> tuple[Any, dict[str, 
         "num_workers": int(kind.endswith(("workers", "persistent", "elastic"))),
         "persistent_workers": kind.endswith("persistent"),
     }
+    if options["num_workers"]:
+        options["multiprocessing_context"] = "fork"  # other workers take seconds to import PyTorch
     parts = {}
     if kind in ("sampler", "persistent", "stateful_elastic"):
         parts["sampler"] = options["sampler"] = hvd.elastic.ElasticSampler(dataset, seed=2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import random
 import sys
 import zlib
@@ -12,6 +13,11 @@ import pytest
 
 def pytest_addoption(parser):
     parser.addoption("--slow", action="store_true", help="also run the slow tests")
+
+
+def pytest_configure():
+    # From Python 3.14, each DataLoader worker would otherwise import PyTorch again.
+    multiprocessing.set_forkserver_preload(["pytest", "hora.torch", "torch._dynamo"])
 
 
 def pytest_collection_modifyitems(config, items):

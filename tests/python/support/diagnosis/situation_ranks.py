@@ -89,7 +89,7 @@ def loader(load):
         def __iter__(self):
             return (load(index) or index for index in itertools.count())
 
-    return torch.utils.data.DataLoader(Samples(), num_workers=1)
+    return torch.utils.data.DataLoader(Samples(), num_workers=1, multiprocessing_context="fork")
 
 
 def run_pipeline(stage_s, microbatches):
