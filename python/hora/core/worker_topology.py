@@ -25,7 +25,7 @@ from hora.membership.launchers import horarun
 _MEMFD_NAME = "hora-place"
 _LAYOUT = struct.Struct("6i")  # The topology; all zeros while the rank is in no group.
 # Matches the command line of a worker of multiprocessing, multiprocess or joblib.
-_WORKER_COMMAND = re.compile(r"from multiprocess(ing)?\.|([\w.]+\.)?loky\.backend\.")
+_WORKER_COMMAND = re.compile(r"(import sys; )?from multiprocess(ing)?\.|([\w.]+\.)?loky\.backend\.")
 
 _writer_pid = 0  # The PID of the rank that owns `_memory`.
 _memory: mmap.mmap | None = None
