@@ -33,7 +33,7 @@ _Backward = tuple[torch.Tensor, Callable[[torch.Tensor, torch.Tensor | None], to
 
 def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, ...]:
     """Applies ``_SyncNormalize`` and returns (output, mean, variance, count)."""
-    return tuple(_SyncNormalize.apply(*arguments))  # type: ignore[no-untyped-call]
+    return tuple(_SyncNormalize.apply(*arguments))  # type: ignore[no-untyped-call,unused-ignore]
 
 
 class _SyncNormalize(torch.autograd.Function):

@@ -52,7 +52,7 @@ def differentiable(forward: _Forward, tensors: Sequence[torch.Tensor]) -> list[t
 
     ``forward`` returns the new tensors and a function that maps their gradients to input gradients.
     """
-    return list(_Collective.apply(forward, *tensors))  # type: ignore[no-untyped-call]
+    return list(_Collective.apply(forward, *tensors))  # type: ignore[no-untyped-call,unused-ignore]
 
 
 def run_differentiable(
