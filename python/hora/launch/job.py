@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from hora._internal.running_clock import RunningClock
 from hora.config.env_vars import get_seconds
-from hora.launch.elastic.endings import describe_early_return, is_training_incomplete
+from hora.launch.elastic.endings import describe_early_return
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
@@ -267,7 +267,7 @@ class Job:
             self._exit_code = EXIT_HOST_LOST
         if message := describe_early_return(generations):
             self._terminal.note(message)
-        if self._exit_code is None and is_training_incomplete(generations):
+        if self._exit_code is None and generations.has_stopped_root:
             self._exit_code = 1
         signaled = [rank.slot for rank in self._group.ranks if rank.has_returned_after_sigterm]
         if self._exit_code is None and signaled:

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from hora.errors import HoraError
 from hora.launch.elastic.controller import ElasticController
-from hora.launch.elastic.endings import describe_early_return, is_training_incomplete
+from hora.launch.elastic.endings import describe_early_return
 from hora.launch.elastic.generations import Generation
 from hora.launch.options.job_spec import ElasticSpec
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables
@@ -147,7 +147,7 @@ class ElasticDriver:
     def _report_early_return(self) -> None:
         generations = self._controller.generations
         message = describe_early_return(generations)
-        if is_training_incomplete(generations):
+        if generations.has_stopped_root:
             raise HoraError(message)
         if message:
             self._logger.warning("%s", message)

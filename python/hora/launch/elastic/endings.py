@@ -9,11 +9,6 @@ from hora.launch.elastic.generations import Generations
 from hora.launch.ranks.exit_status import format_ranks
 
 
-def is_training_incomplete(generations: Generations) -> bool:
-    """Returns whether the early return of a rank makes the job fail."""
-    return generations.has_stopped_root or generations.has_unfinished_call
-
-
 def describe_early_return(generations: Generations) -> str:
     """Names the ranks that have returned while others trained. Returns "" if there are none."""
     if generations.finished and generations.stopped:
@@ -31,8 +26,9 @@ def _describe_stop(generations: Generations) -> str:
     if generations.has_unfinished_call:
         return (
             f"{subject} has exited between two calls of hvd.elastic.run, so {stopped} could not "
-            "run the next call. The job fails, because its training is incomplete. To stop early, "
-            "omit that call on all ranks. To have a rank replaced, exit with a nonzero status"
+            "run the next call. The training is incomplete unless the script meant to stop there. "
+            "To stop early, omit that call on all ranks. To have a rank replaced, exit with a "
+            "nonzero status"
         )
     message = (
         f"{subject} has returned from the training function, which ends the job before {stopped} "

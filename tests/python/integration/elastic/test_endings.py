@@ -46,7 +46,10 @@ ENDINGS = {
         options=("--min-np=2",),
     ),
     "rank 0 exits between two calls": Ending(
-        ["0:between:exit 0"], 1, None, r"rank 0 \(pid .*\) has exited between two calls"
+        ["0:between:exit 0"], 0, None, r"rank 0 \(pid .*\) has exited between two .* is incomplete"
+    ),
+    "rank 0 exits between two calls after SIGTERM": Ending(
+        ["0:between:SIGTERM"], 0, 10, "counts as preempted", "exit later"
     ),
     "all ranks exit between two calls after SIGTERM": Ending(
         ["01:between:SIGTERM"], 0, None, "instead, exit in the signal handler", "exit later"
