@@ -67,7 +67,7 @@ class ReplicaCheck:
             if self._is_aligned and self.steps & (self.steps - 1):
                 return
             named = [(name, tensor) for name, tensor in replicas() if not is_lazy(tensor)]
-            self._pending = [name for name, _ in named], Checksums(tensor for _, tensor in named)
+            self._pending = [name for name, _ in named], Checksums([tensor for _, tensor in named])
         names, checksums = self._pending
         total = checksums.total(wait=self.steps <= 2 or not self._is_aligned)
         bounds = [_UNKNOWN] * 2 if total is None else [total, -total]
