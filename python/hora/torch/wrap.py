@@ -72,6 +72,7 @@ def wrap_optimizer(
     for path, module in model.named_modules():
         if any(map(is_lazy, _own_tensors(module, path).values())):
             _BroadcastOnFirstUse(module, path, process_set)
+    wrapped._require_use(optimizer)
     return wrapped
 
 
@@ -79,7 +80,8 @@ def _check_arguments(model: object, options: dict[str, Any]) -> None:
     if not isinstance(model, nn.Module):
         raise UsageError(
             f"wrap_optimizer(optimizer, model): model is a {type(model).__name__}, not a "
-            "torch.nn.Module. Pass the model itself, or several as torch.nn.ModuleList([a, b])"
+            "torch.nn.Module. Pass the model itself as the second argument, or several as "
+            "torch.nn.ModuleList([a, b])"
         )
     if any(isinstance(each, nn.parallel.DistributedDataParallel) for each in model.modules()):
         raise UsageError(f"wrap_optimizer: {DDP_CAUSE}")

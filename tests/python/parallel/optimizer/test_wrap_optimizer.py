@@ -493,3 +493,13 @@ def test_different_models_raise(hvd):
     model = make_model()[: 3 if hvd.rank() == 0 else 2]
     with pytest.raises(hvd.MismatchError, match=r"rank 0 has '2\.bias', which rank 1 lacks"):
         hvd.wrap_optimizer(sgd(model), model)
+
+
+def test_step_raises_if_the_result_of_the_call_was_discarded(hvd):
+    model = make_model()
+    optimizer = sgd(model)
+    hvd.wrap_optimizer(optimizer, model)
+    model(batch(hvd.rank())).sum().backward()
+    with pytest.raises(hvd.UsageError, match="discarded the result of wrap_optimizer"):
+        optimizer.step()
+    hvd.wrap_optimizer(optimizer, model).step()
