@@ -152,10 +152,10 @@ def test_gathered_rows_use_the_caching_allocator(hvd):
     assert submit_until(hvd, lambda: memory() is None)
 
 
-@pytest.mark.parametrize("early", [True, False])
-def test_collector_submits_gradients_without_python(hvd, early):
+def test_collector_submits_buckets_without_python(hvd):
     parameters = [SimpleNamespace(grad=None, requires_grad=True) for _ in range(20)]
-    collector, sender, callbacks = collector_for(parameters, early)
+    collector, sender, callbacks = collector_for(parameters, overlaps=True)
+    sender.set_buckets([("alone", [0]), ("together", list(range(1, 20)))])
     for index, parameter in enumerate(parameters):
         parameter.grad = index * ones()
         collector.hook(index)(parameter)
