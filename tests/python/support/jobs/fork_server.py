@@ -35,6 +35,7 @@ import tempfile
 import threading
 import time
 import types
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -146,7 +147,10 @@ def _fork_while_threads_sleep() -> int:
             time.sleep(0.001)
             continue
         read_end, write_end = os.pipe()
-        if (pid := os.fork()) == 0:
+        with warnings.catch_warnings():  # from 3.12, Python warns about any other thread
+            warnings.simplefilter("ignore", DeprecationWarning)
+            pid = os.fork()
+        if pid == 0:
             os.close(write_end)
             if not os.read(read_end, 1):
                 os._exit(1)
