@@ -83,6 +83,7 @@ if(NOT HORA_CUDA_SKIP_REASON)
     if(nvcc_output MATCHES "[^\n]*(error|fatal|ld) *:[^\n]*")
       string(APPEND HORA_CUDA_SKIP_REASON ": ${CMAKE_MATCH_0}")
     endif()
+    unset(HORA_NVCC CACHE) # the next configuration searches again
   endif()
 endif()
 

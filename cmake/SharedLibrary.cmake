@@ -37,6 +37,12 @@ function(hora_shared_library)
   target_link_options(hora PRIVATE "LINKER:--version-script=${exports}" LINKER:-Bsymbolic)
   set_target_properties(hora PROPERTIES LINK_DEPENDS "${exports}")
   hora_link_standard_library(hora)
+  # conda's linker resolves a library's RPATH inside its sysroot, where it finds no OpenSSL.
+  if(NOT HORA_SELF_CONTAINED)
+    foreach(folder IN LISTS CMAKE_INSTALL_RPATH)
+      target_link_options(hora INTERFACE "LINKER:-rpath-link,${folder}")
+    endforeach()
+  endif()
 
   install(TARGETS hora EXPORT hora LIBRARY DESTINATION "${hora_library_folder}" COMPONENT python)
   install(DIRECTORY "${PROJECT_SOURCE_DIR}/include/" DESTINATION "${hora_include_folder}"

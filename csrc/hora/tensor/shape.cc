@@ -27,7 +27,7 @@ Shape::Shape(std::span<const std::int64_t> dims) : rank_(dims.size()), elements_
       inline_dims_[axis] = axis < rank_ ? dims[axis] : 0;
     return;
   }
-  auto all = std::make_shared<std::int64_t[]>(rank_);
+  auto all = std::make_unique<std::int64_t[]>(rank_);  // GCC 11 lacks make_shared for arrays
   std::ranges::copy(dims, all.get());
   heap_dims_ = std::move(all);
 }

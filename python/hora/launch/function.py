@@ -137,7 +137,7 @@ def run(  # noqa: PLR0917 - Horovod's order
     }
     flags = [argument for name, value in values.items() for argument in _flag(name, value)]
     if cooldown_range is not None:
-        flags += ["--blacklist-cooldown-range", *map(str, cooldown_range)]
+        flags += _cooldown_flags(list(cooldown_range))
     if all(values[name] is None for name in _SIZE_FLAGS):
         flags.append("--num-proc=1")
     argv = [*flags, "--", executable or sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM]
@@ -154,6 +154,12 @@ def run(  # noqa: PLR0917 - Horovod's order
 
 def _either(value: Any, alias: Any) -> Any:
     return value if value is not None else alias
+
+
+def _cooldown_flags(bounds: list[int]) -> list[str]:
+    if len(bounds) != 2:
+        raise UsageError(f"cooldown_range: expected 2 arguments, (min, max), but got {bounds}")
+    return ["--blacklist-cooldown-range", *map(str, bounds)]
 
 
 def _flag(name: str, value: Any) -> list[str]:

@@ -15,7 +15,7 @@ from hora.config.env_vars import get_seconds
 from hora.launch.elastic.endings import describe_early_return
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
-from hora.launch.output.terminal import STDERR, Terminal
+from hora.launch.output.terminal import STDERR, STDOUT, Terminal
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.event_loop import handle_ready, min_timeout
 from hora.launch.ranks.exit_status import (
@@ -44,6 +44,7 @@ _KILL_TIMEOUT_S = 10.0
 _ROOT_CAUSE_DELAY_S = 0.5
 # The exceptions of breakpoint() and input() at the end of stdin.
 _STDIN_ERRORS = (b"bdb.BdbQuit", b"EOFError: EOF when reading a line")
+_PDB_QUESTION = b"Quitting pdb will kill the process"  # replaces BdbQuit since Python 3.14
 
 
 class Job:
@@ -469,7 +470,10 @@ class Job:
         # The launcher can detect a rank's failed import only from its traceback.
         if b"No module named 'horovod" in b"".join(stderr_tail) and not self._spec.horovod:
             self._terminal.note("horarun --horovod runs scripts that import horovod")
-        if any(line.endswith(_STDIN_ERRORS) for line in stderr_tail):
+        stdout_tail = b"".join(self._outputs.tail(self._root_cause_slot or 0, STDOUT))
+        if _PDB_QUESTION in stdout_tail or any(
+            line.endswith(_STDIN_ERRORS) for line in stderr_tail
+        ):
             self._explain_missing_stdin(self._root_cause_slot or 0)
 
     def _explain_missing_stdin(self, slot: int) -> None:

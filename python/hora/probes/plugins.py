@@ -51,9 +51,8 @@ class Plugin:
 PLUGINS = (
     Plugin("hora_gloo.so", "gloo", "Gloo plugin", "libgloo-dev", "libgloo0"),
     Plugin("hora_mpi_ompi.so", "mpi", "Open MPI plugin", "libopenmpi-dev",
-           "libopenmpi3 openmpi-bin", "openmpi"),
-    Plugin("hora_mpi_mpich.so", "mpi", "MPICH plugin", "libmpich-dev", "libmpich12 mpich",
-           "mpich"),
+           "openmpi-bin", "openmpi"),
+    Plugin("hora_mpi_mpich.so", "mpi", "MPICH plugin", "libmpich-dev", "mpich", "mpich"),
 )  # fmt: skip
 
 

@@ -71,6 +71,8 @@ def _describe_object(value: Any) -> tuple[str, Sequence[Any]]:
         return value.__qualname__, [value.__closure__, value.__defaults__, value.__kwdefaults__]
     if issubclass(kind, type):  # a local class may take its data from the enclosing function
         return value.__qualname__, [vars(value).get("__iter__")]
+    if sys.version_info < (3, 11) and kind is types.GeneratorType and value.gi_frame is not None:
+        return value.__qualname__, [value.gi_frame.f_locals]  # its referents omit these
     if not _holds_data(kind):
         return "", []
     getattr(value, "__dict__", None)  # Python creates this dict on demand

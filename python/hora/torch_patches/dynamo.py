@@ -17,14 +17,17 @@ import torch
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _eval_frame: Any = torch._C._dynamo.eval_frame
-_SKIP_WITH_CALLEES = _eval_frame._FrameExecStrategy(
-    _eval_frame._FrameAction.SKIP, _eval_frame._FrameAction.SKIP
-)
+_NEEDS_WRAPPER = torch.__version__ < "2.11"  # the marks are missing or untested
 
 
 def never_compile(function: _Function) -> _Function:
     """Makes ``function`` and its callees run eagerly. A compiled caller breaks its graph there."""
-    _eval_frame.set_code_exec_strategy(function.__code__, _SKIP_WITH_CALLEES)
+    if _NEEDS_WRAPPER:
+        return torch._disable_dynamo(function)  # type: ignore[attr-defined, return-value]
+    skip = _eval_frame._FrameAction.SKIP
+    _eval_frame.set_code_exec_strategy(
+        function.__code__, _eval_frame._FrameExecStrategy(skip, skip)
+    )
     function._torchdynamo_disable = True  # type: ignore[attr-defined]
     return function
 

@@ -126,10 +126,7 @@ NAMES = {
             "_disable_dynamo _foreach_copy_ _foreach_div_ _foreach_mul_ _foreach_norm "
             "_foreach_zero_"
         ),
-        "torch._C": (
-            "_current_autograd_node _current_graph_task_id _get_deterministic_algorithms "
-            "_storage_Use_Count"
-        ),
+        "torch._C": ("_current_autograd_node _current_graph_task_id _get_deterministic_algorithms"),
         _DIST: "_pg_map",
         "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",
@@ -153,6 +150,7 @@ NAMES = {
     # hora works without these: it tests for them, only sets them, or uses them in old versions.
     "optional": {
         "torch": "_dynamo.variables.distributed.ProcessGroupVariable",
+        "torch._C": "_storage_Use_Count",
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",

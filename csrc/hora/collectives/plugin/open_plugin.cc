@@ -42,7 +42,7 @@ Result<PluginSpec> MpiSpec(const std::filesystem::path& directory) {
   if (*family == MpiFamily::kOpenMpi) {
     return PluginSpec{.file = "hora_mpi_ompi.so",
                       .build_package = "libopenmpi-dev",
-                      .runtime_package = "libopenmpi3"};
+                      .runtime_package = "openmpi-bin"};
   }
   return PluginSpec{.file = "hora_mpi_mpich.so",
                     .build_package = "libmpich-dev",

@@ -86,7 +86,10 @@ def check_plugin(plugin: Plugin) -> Finding:
     """Checks that the plugin is built and that its library loads."""
     if not plugin.path.exists():
         reason = plugins.omission_reason(plugin.path)
-        advice = f"to use it, reinstall hora from source (it needs {_APT} {plugin.to_build})"
+        advice = (
+            "to use it, correct that cause and reinstall hora from source "
+            f"(on Debian, the plugin needs {plugin.to_build})"
+        )
         return Finding(plugin.key, plugin.title, "absent", reason, advice)
     is_usable, text = plugins.describe(plugin)
     if is_usable:

@@ -260,9 +260,9 @@ class RankOutputs:
             self.close(rank, fd)
         self._terminal.close_live()
 
-    def tail(self, rank: int) -> list[bytes]:
-        """Returns the last lines of the rank's stderr."""
-        stream = self._streams.get((rank, STDERR))
+    def tail(self, rank: int, fd: int = STDERR) -> list[bytes]:
+        """Returns the last lines of one of the rank's streams."""
+        stream = self._streams.get((rank, fd))
         return list(stream.tail) if stream else []
 
 

@@ -5,6 +5,8 @@ Only ``_core.can_read`` decides whether the engine can use a tensor without conv
 
 from __future__ import annotations
 
+import ctypes
+
 import torch
 from torch.nn.parameter import is_lazy
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
@@ -103,10 +105,19 @@ def may_overlap(tensor: torch.Tensor) -> bool:
     return False
 
 
+def _read_use_count(address: int) -> int:
+    """Returns the reference count of a ``c10::StorageImpl``, which follows its vtable pointer."""
+    return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value
+
+
+# PyTorch 2.6 defines this function only in its CUDA builds.
+_use_count = getattr(torch._C, "_storage_Use_Count", _read_use_count)
+
+
 def has_aliases(tensor: torch.Tensor) -> bool:
     """Returns whether another tensor has the same storage."""
     storage = tensor.untyped_storage()  # holds one reference
-    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)
+    return bool(_use_count(storage._cdata) > 2)
 
 
 def is_movable(tensor: torch.Tensor, *, is_loaded: bool = False) -> bool:

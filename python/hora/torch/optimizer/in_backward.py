@@ -12,10 +12,11 @@ from torch.nn.parameter import is_lazy
 from hora.errors import HoraError, UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.partial_step import SplitCheck, eager, global_state, restricted_copy
+from hora.torch.optimizer.partial_step import SplitCheck, global_state, restricted_copy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
+from hora.torch_patches.dynamo import never_compile
 
 _BUCKET_BYTES = 4 << 20  # amortizes the cost of an operation, yet is small relative to a model
 
@@ -81,7 +82,7 @@ class InBackward(Strategy):
             while self._next < len(self._buckets) and self._is_ready(self._next):
                 self._submit_next()
 
-    @eager
+    @never_compile
     def before_step(self) -> bool:
         """Finishes the remaining buckets. Returns whether gradients were kept for one step."""
         if self.reducer.is_reduced:  # a gradient was rejected, which ended the step

@@ -15,7 +15,7 @@ import inspect
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import optim
@@ -28,8 +28,6 @@ from hora.torch.optimizer.independence import combines_parameters, creates_alias
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.step_hooks import has_step_hooks, without_step_hooks
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 # Subclasses are not included, because they can compute anything in their step.
 ELEMENTWISE = frozenset({
@@ -48,7 +46,7 @@ _STEP_HOOK_TABLES = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 _DECLARE = (
     "If the step updates each parameter independently of all others, pass "
-    "independent_parameters=True to DistributedOptimizer"
+    "independent_parameters=True when you wrap the optimizer"
 )
 _CANNOT_DECLARE = "The option independent_parameters=True does not change this"
 
@@ -58,15 +56,6 @@ _dynamo_callback = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback
 def is_compiling() -> bool:
     """Returns whether the caller runs inside ``torch.compile``, even after a graph break."""
     return torch.compiler.is_compiling() or _dynamo_callback() is not None
-
-
-def eager(function: _Function) -> _Function:
-    """Excludes ``function`` and its callees from ``torch.compile``."""
-    if torch.__version__ < "2.11":
-        return torch._disable_dynamo(function)  # type: ignore[attr-defined, return-value]
-    from hora.torch_patches.dynamo import never_compile
-
-    return never_compile(function)  # adds no wrapper, and thus no frame or time to a call
 
 
 class SplitCheck:

@@ -101,6 +101,9 @@ def test_plugin_without_its_library_reports_the_load_error(tmp_path, monkeypatch
     found = next(finding for finding in components.built_findings() if finding.key == "plugin_gloo")
     assert found.state == "absent" and found.advice == "apt-get install libgloo0"
     assert "libgloo.so.0: cannot open" in found.detail
+    # The package of the library itself has another name in each release of Debian.
+    (tmp_path / "hora_mpi_ompi.so").touch()
+    assert components.check_plugin(plugins.PLUGINS[1]).advice == "apt-get install openmpi-bin"
 
 
 def test_open_mpi_and_mpich_launchers_are_distinguished(tmp_path, monkeypatch):

@@ -37,7 +37,6 @@ from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.partial_step import (
     SplitCheck,
-    eager,
     global_state,
     is_compiling,
     step_on,
@@ -46,6 +45,7 @@ from hora.torch.optimizer.partial_step import (
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.strategy import Strategy
+from hora.torch_patches.dynamo import never_compile
 
 __all__ = ["ShardedUpdate"]
 
@@ -132,7 +132,7 @@ class ShardedUpdate(Strategy):
             return self._run_sharded_step(closure)
         return self._check.run_whole(step, closure)
 
-    @eager
+    @never_compile
     def _agree_to_shard(self, has_closure: bool, is_compiled: bool) -> bool:
         self._step_thread = threading.get_ident()
         if not self._is_sharded():
@@ -142,7 +142,7 @@ class ShardedUpdate(Strategy):
         (objections,) = self._sum(not self._check.accepts_step(is_compiled=is_compiled))
         return not objections or self._check.reject("another rank has a patched or compiled step")
 
-    @eager
+    @never_compile
     def _run_sharded_step(self, closure: Callable[[], Any] | None) -> Any:
         """Runs the closure and the update, inside one call of the optimizer's step hooks."""
 

@@ -14,9 +14,9 @@ import torch
 
 from hora.errors import HoraError
 from hora.torch.optimizer.backward.rounds import Member, reduce_after_pass
-from hora.torch.optimizer.partial_step import eager
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch_patches.backward_calls import patch_backward
+from hora.torch_patches.dynamo import never_compile
 
 _REPORT_AFTER_S = 10.0  # as for a stall warning
 
@@ -70,7 +70,7 @@ def end_with_engine(observer: Observer) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(lambda: _end([observer]))
 
 
-@eager
+@never_compile
 def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     if not (_observers and kwargs.get("accumulate_grad")):  # autograd.grad() accumulates nothing
         return engine(*args, **kwargs)
@@ -110,7 +110,6 @@ def _begin_nested(candidates: list[_Pass]) -> None:
 
 
 def _end(reached: list[Observer]) -> None:
-    """Reduces the gradients. Stall messages recognize this function by its name."""
     reduce_after_pass([observer for observer in reached if observer._after_pass()])
 
 
