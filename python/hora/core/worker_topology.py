@@ -10,22 +10,20 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-import re
 import struct
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from multiprocessing import current_process, parent_process
 from typing import NamedTuple
 
 from hora import _core
 from hora._internal.memfd import memfd_create
+from hora._internal.worker_commands import is_worker_command
 from hora.errors import HoraError
 from hora.membership.launchers import horarun
 
 _MEMFD_NAME = "hora-place"
 _LAYOUT = struct.Struct("6i")  # The topology; all zeros while the rank is in no group.
-# Matches the command line of a worker of multiprocessing, multiprocess or joblib.
-_WORKER_COMMAND = re.compile(r"(import sys; )?from multiprocess(ing)?\.|([\w.]+\.)?loky\.backend\.")
 
 _writer_pid = 0  # The PID of the rank that owns `_memory`.
 _memory: mmap.mmap | None = None
@@ -77,7 +75,7 @@ def _parent_topology() -> _core.Topology | None:
     global _cached, _memory  # noqa: PLW0603
     if _core.is_initialized() or _writer_pid == os.getpid():
         return None
-    if _memory is None and (parent_process() or _is_worker_command(sys.orig_argv)):
+    if _memory is None and (parent_process() or is_worker_command(sys.orig_argv)):
         _memory = _memory_of_parent()
     if _memory is not None:
         topology = _LAYOUT.unpack(_memory[:])
@@ -132,10 +130,6 @@ def _memory_of_parent() -> mmap.mmap | None:
                 if os.readlink(f"{directory}/{name}").startswith(f"/memfd:{_MEMFD_NAME} "):
                     with open(f"{directory}/{name}", "rb") as file:
                         return mmap.mmap(file.fileno(), _LAYOUT.size, access=mmap.ACCESS_READ)
-        if not _is_worker_command(ancestor.argv):
+        if not is_worker_command(ancestor.argv):
             break
     return None
-
-
-def _is_worker_command(argv: Iterable[str]) -> bool:
-    return any(map(_WORKER_COMMAND.match, argv))

@@ -12,6 +12,7 @@ import signal
 from collections.abc import Collection, Sequence
 
 from hora._internal.kernel_files import read_kernel_file
+from hora._internal.worker_commands import is_fork_server_command
 from hora.launch.ranks.process_tree import (
     descendants,
     frees_shared_memory,
@@ -83,4 +84,4 @@ def _is_worker(pid: int) -> bool:
 
 def _is_fork_server(pid: int) -> bool:
     """A worker exits when its parent does, so it needs its fork server."""
-    return "from multiprocessing.forkserver " in read_kernel_file(f"/proc/{pid}/cmdline")
+    return is_fork_server_command(read_kernel_file(f"/proc/{pid}/cmdline").split("\0"))
