@@ -186,6 +186,27 @@ def test_ranks_that_train_different_parameters_get_an_error(hvd, first_trained):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.parametrize("others", [[[0, 3], [2, 1]], [[0, 1]], []], ids=str)
+def test_ranks_with_different_groups_get_an_error(hvd, restart, others):
+    model = layers(4)
+    indices = others if hvd.rank() else [[0, 1], [2, 3]]
+    optimizer = wrap(hvd, model, groups=[[model[i].weight for i in each] for each in indices])
+    with pytest.raises(MismatchError, match=r"different groups: .*0 has .*2\.weight, 3\.weight"):
+        train_step(hvd, optimizer, model.parameters())
+    hvd.barrier()
+
+
+@pytest.mark.ranks(2)
+def test_ranks_that_freeze_different_members_of_a_group_get_an_error(hvd):
+    model = layers(2)
+    optimizer = wrap(hvd, model, groups=1)
+    train_step(hvd, optimizer, model.parameters())
+    own = model.requires_grad_(False)[hvd.rank() % 2].requires_grad_()
+    with pytest.raises(MismatchError, match="frozen different members of this group"):
+        train_step(hvd, optimizer, own.parameters())
+
+
+@pytest.mark.ranks(2)
 def test_added_parameters_with_different_shapes_get_an_error(hvd):
     model = layers(2)
     optimizer = wrap(hvd, model)

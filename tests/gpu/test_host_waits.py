@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
+from hora import _core
+from hora.membership.secret_file import read_secret
+from hora.torch.operations import race_check
 from hora.torch.operations.residual_guard import ResidualGuard
 from hora.torch.operations.tensor_lists import are_zero
 from hora.torch.optimizer.reducer.pruning_masks import PruningMasks
@@ -84,6 +87,89 @@ def test_waits_of_a_step_do_not_grow_with_the_gradients(hvd, simulator, loop):
     assert waits[0] == waits[1] <= (2 if loop == "PowerSGD" else 1)
 
 
+def waits_of_second_step(simulator, model, optimizer) -> int:
+    def step() -> None:
+        optimizer.zero_grad()
+        backward(model)
+        optimizer.step()
+
+    step()
+    return count_waits(simulator, step)
+
+
+@pytest.fixture
+def server(hvd, tmp_path, monkeypatch):
+    path = tmp_path / "secret"
+    path.touch(mode=0o600)
+    path.write_text("ab" * 32)
+    secret = read_secret(path)
+    own = _core.ParameterServer("127.0.0.1:0", secret.job_id, bytes.fromhex(secret.key))
+    monkeypatch.setenv("HORA_SERVERS", hvd.broadcast_object(own.address))
+    monkeypatch.setenv("HORA_SECRET_FILE", str(path))
+    yield
+    hvd.barrier()
+    own.close()
+
+
+@pytest.mark.parametrize(("push", "waits"), [("grad", 2), ("delta", 4)])
+def test_parameter_server_copies_all_tensors_together(hvd, simulator, server, push, waits):
+    model = network(6)
+    optimizer = wrap(hvd, model, algorithm=hvd.ParameterServer(push=push))
+    assert waits_of_second_step(simulator, model, optimizer) == waits
+    assert count_waits(simulator, optimizer.flush) == 2
+    for actual, initial in zip(model.parameters(), network(6).parameters(), strict=True):
+        torch.testing.assert_close(actual, initial * 0.8**2)
+
+
+@pytest.fixture
+def checked_tensors(monkeypatch):
+    monkeypatch.setattr(race_check, "ENABLED", True)
+    monkeypatch.setattr(race_check, "submit", race_check._submit)
+
+
+def test_race_check_waits_before_and_after_a_bucket(hvd, simulator, checked_tensors):
+    model = network(6)
+    assert waits_of_second_step(simulator, model, wrap(hvd, model)) == 2
+
+
+def test_race_check_finds_one_faulty_tensor_of_a_group(hvd, checked_tensors):
+    tensors = [torch.ones(4, device="cuda") for _ in range(3)]
+    tensors[1][2] = torch.inf
+    with pytest.warns(RuntimeWarning, match=r"contributes inf at index \[2\]"):
+        handle = hvd.grouped_allreduce_async_(tensors)
+    tensors[2][0] = 5
+    with pytest.raises(hvd.UsageError, match="was modified during the operation"):
+        handle.wait()
+
+
+@pytest.mark.parametrize("assigns", [False, True])
+def test_sparse_gradients_wait_only_in_coalesce(hvd, simulator, assigns):
+    model = nn.ParameterList(torch.zeros(hvd.size(), 2, device="cuda") for _ in range(6))
+    optimizer = wrap(hvd, model)
+    rows = torch.tensor([hvd.rank()] * 2, device="cuda")
+
+    def step() -> None:
+        optimizer.zero_grad()
+        sum(nn.functional.embedding(rows, each, sparse=True).sum() for each in model).backward()
+        optimizer.synchronize()
+        for parameter in model if assigns else ():
+            parameter.grad = parameter.grad.clone()
+        with optimizer.skip_synchronize():
+            optimizer.step()
+
+    step()
+    waits = count_waits(simulator, step)
+    per_coalesce = count_waits(simulator, torch.cat([model[0].grad] * 2).coalesce)
+    assert waits == 2 * len(model) * per_coalesce + assigns
+    for parameter in model:
+        torch.testing.assert_close(parameter, torch.full_like(parameter, -0.4 / hvd.size()))
+
+
+def test_sparse_tensors_with_different_shapes_get_an_error(hvd):
+    with pytest.raises(hvd.MismatchError, match="shape"):
+        hvd.allreduce(torch.ones(2 + hvd.rank(), 2).to_sparse(1).cuda())
+
+
 def test_waits_of_the_first_step_do_not_grow_with_the_parameters(hvd, simulator):
     hvd.allreduce(torch.ones(1, device="cuda"))  # creates the communicator
     model = nn.ParameterList(torch.ones(4, device="cuda") for _ in range(20))
@@ -108,7 +194,7 @@ def test_pruned_gradients_are_averaged(hvd):
     torch.testing.assert_close(model[0].weight_orig.grad, expected)
 
 
-def test_selecting_unpruned_values_needs_about_the_memory_of_the_gradient():
+def test_selecting_unpruned_values_needs_memory_only_for_them():
     layer = nn.Linear(128, 128).cuda()
     mask = torch.arange(128 * 128, device="cuda").view(128, 128) % 16 == 0
     prune.custom_from_mask(layer, "weight", mask)
@@ -117,7 +203,7 @@ def test_selecting_unpruned_values_needs_about_the_memory_of_the_gradient():
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_allocated()
     values = unpruned.select(gradient)
-    assert torch.cuda.max_memory_allocated() - before < 1.25 * gradient.nbytes
+    assert torch.cuda.max_memory_allocated() - before < 0.25 * gradient.nbytes
     assert torch.equal(values[0], gradient[mask])
 
 

@@ -6,7 +6,7 @@ import math
 import os
 import random
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,6 +23,7 @@ from hora.membership.store import split_endpoint
 from hora.process_sets import ProcessSet, id_of, rank_in_set
 from hora.torch.algorithms.server_update_rules import ADD_RULE, Rule
 from hora.torch.algorithms.tensor_values import real_view
+from hora.torch.operations.tensor_lists import to_host_all
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
@@ -100,8 +101,8 @@ class ParameterClient:
         The servers add the updates of other ranks since that pull, unless ``overwrite`` is set.
         """
         tensors = []
-        for parameter, name in self._names().items():
-            current = as_float32(parameter)
+        names = self._names()
+        for (parameter, name), current in zip(names.items(), as_float32_all(names), strict=True):
             if parameter not in self._pulled:
                 self._pulled[parameter] = current.clone()
                 continue
@@ -136,7 +137,7 @@ class ParameterClient:
         self._initial_state = {}
         self._revision += 1
         for delta in deltas:
-            real_view(delta.parameter).copy_(self._pulled[delta.parameter])
+            _load(delta.parameter, self._pulled[delta.parameter])
 
     def _codec_of(self, name: str, delta: ParameterDelta) -> tuple[int, bool, bool, float]:
         """Returns the engine's compression options for this push."""
@@ -168,7 +169,7 @@ class ParameterClient:
         values, _ = self._read(0)
         self._pulled |= values
         for parameter, value in values.items():
-            real_view(parameter).copy_(value)
+            _load(parameter, value)
 
     def read_state(self, moments: int) -> ServerState:
         """Returns the servers' optimizer state, with ``moments`` tensors for each parameter."""
@@ -176,7 +177,7 @@ class ParameterClient:
 
     def _read(self, moments: int) -> tuple[dict[torch.Tensor, torch.Tensor], ServerState]:
         names = self._names()
-        values = {parameter: as_float32(parameter).clone() for parameter in names}
+        values = float32_copies(list(names))
         buffers = [[torch.zeros_like(value) for _ in range(moments)] for value in values.values()]
         rows = zip(names.values(), values.values(), buffers, strict=True)
         updates = self._client.read([(name, v, None, ADD_RULE, own, 0) for name, v, own in rows])
@@ -203,13 +204,33 @@ def as_float32(tensor: torch.Tensor) -> torch.Tensor:
 
     A complex value becomes two values, as in PyTorch's optimizers.
     """
-    dense = real_view(tensor.to_dense() if tensor.is_sparse else tensor.resolve_conj())
+    dense = _dense_and_real(tensor)
     if not dense.is_floating_point() or dense.element_size() > 4:
         raise UsageError(
             f"parameter servers store float32; {tensor.dtype} would lose precision. Use a "
             "model with float32 parameters"
         )
     return dense.to(device="cpu", dtype=torch.float32).contiguous()
+
+
+def as_float32_all(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yields ``as_float32`` of each tensor. Waits for a GPU once."""
+    return map(as_float32, to_host_all(_dense_and_real(t) if t.is_cuda else t for t in tensors))
+
+
+def float32_copies(parameters: Sequence[torch.Tensor]) -> dict[torch.Tensor, torch.Tensor]:
+    """Returns a copy of ``as_float32`` for each parameter. Waits for a GPU once."""
+    return dict(zip(parameters, map(torch.clone, as_float32_all(parameters)), strict=True))
+
+
+def _dense_and_real(tensor: torch.Tensor) -> torch.Tensor:
+    return real_view(tensor.to_dense() if tensor.is_sparse else tensor.resolve_conj())
+
+
+def _load(parameter: torch.Tensor, values: torch.Tensor) -> None:
+    """Copies values from the CPU into a parameter, without waiting for a GPU."""
+    source = values.pin_memory() if parameter.is_cuda else values
+    real_view(parameter).copy_(source, non_blocking=parameter.is_cuda)
 
 
 def server_addresses(count: int | None) -> list[str]:

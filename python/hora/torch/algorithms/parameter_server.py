@@ -17,11 +17,12 @@ from hora.torch.algorithms.parameter_client import (
     ParameterClient,
     ParameterDelta,
     ServerState,
-    as_float32,
+    as_float32_all,
+    float32_copies,
     server_addresses,
 )
 from hora.torch.algorithms.server_update_rules import ADD_RULE, check_server_settings, rules_of
-from hora.torch.algorithms.tensor_values import is_finite
+from hora.torch.algorithms.tensor_values import are_finite
 from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.partial_step import has_original_step
@@ -124,7 +125,7 @@ class ParameterServer(Strategy):
         if self.push == "grad":
             return False
         trained = [parameter for _, parameter in self.reducer.named_parameters()]
-        self._before = {parameter: as_float32(parameter).clone() for parameter in trained}
+        self._before = float32_copies(trained)
         if self.reducer.feedback.scaler is None:  # the step would corrupt the local optimizer state
             self._not_finite = _first_not_finite([(p, p.grad) for p in trained])
         return self.reducer.weight != 0 and self._not_finite is None
@@ -150,7 +151,8 @@ class ParameterServer(Strategy):
             )
 
     def _deltas(self) -> list[ParameterDelta]:
-        return [ParameterDelta(p, as_float32(p) - old, ADD_RULE) for p, old in self._before.items()]
+        pairs = zip(self._before.items(), as_float32_all(self._before), strict=True)
+        return [ParameterDelta(p, new - old, ADD_RULE) for (p, old), new in pairs]
 
     def _gradients(self) -> list[ParameterDelta]:
         rules = rules_of(self.optimizer)
@@ -161,9 +163,10 @@ class ParameterServer(Strategy):
                 'ranks, use ParameterServer(push="delta")',
                 RuntimeWarning,
             )
+        trained = [parameter for _, parameter in self.reducer.named_parameters()]
+        pushes = as_float32_all(p.grad for p in trained if p.grad is not None)
         return [
-            ParameterDelta(p, None if p.grad is None else as_float32(p.grad), rules[p])
-            for _, p in self.reducer.named_parameters()
+            ParameterDelta(p, None if p.grad is None else next(pushes), rules[p]) for p in trained
         ]
 
     def flush(self) -> None:
@@ -218,7 +221,9 @@ def _first_not_finite(
     updates: Sequence[tuple[torch.Tensor, torch.Tensor | None]],
 ) -> torch.Tensor | None:
     """Returns the parameter of the first (parameter, update) pair with an infinity or NaN."""
-    return next((p for p, update in updates if update is not None and not is_finite(update)), None)
+    present = {parameter: update for parameter, update in updates if update is not None}
+    flags = zip(present, are_finite(list(present.values())), strict=True)
+    return next((parameter for parameter, is_finite in flags if not is_finite), None)
 
 
 def _pause_before_join(set_id: int) -> None:

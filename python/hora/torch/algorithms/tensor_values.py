@@ -22,6 +22,7 @@ def is_finite(tensor: torch.Tensor) -> bool:
 
 
 def are_finite(tensors: Sequence[torch.Tensor]) -> list[bool]:
-    """Returns ``is_finite`` of each dense tensor. Waits for a GPU once."""
+    """Returns ``is_finite`` of each tensor. Waits for a GPU once."""
+    tensors = [each._values() if each.is_sparse else each for each in tensors]
     on_gpu = iter(read_all([each.isfinite().all() for each in tensors if each.is_cuda]))
     return [next(on_gpu) if each.is_cuda else is_finite(each) for each in tensors]

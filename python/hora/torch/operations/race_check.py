@@ -18,6 +18,7 @@ from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
 from hora.errors import HoraError, UsageError
 from hora.torch.operations.handle import Handle
+from hora.torch.operations.tensor_lists import read_all, to_host_all
 from hora.torch.operations.tensors import bytes_of
 from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, op_label
 
@@ -42,16 +43,27 @@ class _Borrow:
         if overlaps and (self._is_written or other._is_written):
             raise self._error(f"shares memory with {other._operation}", "wait for that one first")
 
-    def release(self) -> None:
+    def compare(self) -> torch.Tensor:
+        """Returns a scalar that says whether the values have changed. Does not wait for a GPU."""
+        if self._is_reallocated():
+            return torch.tensor(True, device="cpu")
+        now, before, result = map(bytes_of, (self._tensor, self._before, self.copy))
+        if now.is_cuda:
+            return (now != before).any() & (now != result).any()
+        return torch.tensor(not (now.equal(before) or now.equal(result)), device="cpu")
+
+    def release(self, is_modified: bool) -> None:
         """Copies an in-place result to the tensor. Raises ``UsageError`` if the tensor changed."""
-        tensor = self._tensor
         advice = "wait for the handle first"
-        if _memory_of(tensor) != self._memory or tensor.shape != self._before.shape:
+        if self._is_reallocated():
             raise self._error("was resized or reallocated during the operation", advice)
-        if not any(bytes_of(tensor).equal(bytes_of(copy)) for copy in (self._before, self.copy)):
+        if is_modified:
             raise self._error("was modified during the operation", advice)
         if self._is_written:
-            tensor.data.copy_(self.copy)
+            self._tensor.data.copy_(self.copy)
+
+    def _is_reallocated(self) -> bool:
+        return _memory_of(self._tensor) != self._memory or self._tensor.shape != self._before.shape
 
     def _error(self, fault: str, advice: str) -> UsageError:
         where = f"{self._operation} on rank {runtime.rank()}"
@@ -81,8 +93,9 @@ class _CheckedHandle(Handle[Any]):
             result = self._inner.wait(timeout)
         finally:
             borrows = self._take_borrows() if self.completed() else []
-        for borrow in borrows:
-            borrow.release()
+        are_modified = read_all([borrow.compare() for borrow in borrows])
+        for borrow, is_modified in zip(borrows, are_modified, strict=True):
+            borrow.release(is_modified)
         return result if self._in_place is None else self._in_place
 
     def done(self) -> bool:
@@ -114,11 +127,16 @@ def _memory_of(tensor: torch.Tensor) -> range:
     return range(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes)
 
 
-def _warn_unless_finite(tensor: torch.Tensor, operation: str) -> None:
+def _widened(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().float() if tensor.element_size() == 1 else tensor.detach()
+
+
+def _warn_unless_finite(tensors: list[torch.Tensor], operation: str) -> None:
     """Warns about inf and NaN. This is not an error, because loss scaling produces them."""
-    values = tensor.detach().float() if tensor.element_size() == 1 else tensor.detach()
-    if len(non_finite := values.isfinite().logical_not().nonzero()):
-        index = non_finite[0].tolist()
+    are_finite = read_all([_widened(tensor).isfinite().all() for tensor in tensors])
+    pairs = zip(tensors, are_finite, strict=True)
+    for values in to_host_all(_widened(tensor) for tensor, is_finite in pairs if not is_finite):
+        index = values.isfinite().logical_not().nonzero()[0].tolist()
         message = (
             f"rank {runtime.rank()} contributes {values[tuple(index)].item()} at index {index}"
         )
@@ -139,8 +157,8 @@ def _submit(  # noqa: PLR0917 - the core's signature
         return None
     operation = op_label(options.kind, name)
     in_place = outputs is inputs
-    for tensor in tensors if options.kind in (ALLREDUCE, REDUCESCATTER) else ():
-        _warn_unless_finite(tensor, operation)
+    if options.kind in (ALLREDUCE, REDUCESCATTER):
+        _warn_unless_finite(tensors, operation)
     borrows = [_Borrow(tensor, operation, in_place) for tensor in tensors]
     with _lock:
         others = list(_in_use)

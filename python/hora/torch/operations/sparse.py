@@ -50,28 +50,39 @@ def is_sparse(tensor: object) -> bool:
 
 
 def start_sparse(
-    name: str | None, tensor: torch.Tensor, options: Options, process_set: ProcessSet
+    name: str | None,
+    tensor: torch.Tensor,
+    options: Options,
+    process_set: ProcessSet,
+    *,
+    checks_indices: bool = True,
 ) -> Handle:
-    """Starts a sparse allreduce whose result is a new, coalesced tensor."""
+    """Starts a sparse allreduce whose result is a new, coalesced tensor.
+
+    On a GPU, the host waits in ``coalesce``, which reads the number of distinct indices, and for
+    ``checks_indices``, which rejects indices outside the shape.
+    """
     label = f"sparse allreduce '{name}'" if name else "sparse allreduce"
     if options.reduce_op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
         op = ReduceOp(options.reduce_op).name.title()
         raise UsageError(f"{label}: op={op} needs a dense tensor; pass tensor.to_dense()")
     tensor = tensor.detach()
-    shape = torch.tensor([tensor.shape], dtype=torch.int64, device=tensor.device)
+    if tensor.is_cuda:  # the engine compares the shape of an empty tensor on the host
+        shape = tensor._indices().new_empty(0, *tensor.shape[: tensor.sparse_dim()])
+    else:
+        shape = torch.tensor([tensor.shape], dtype=torch.int64, device=tensor.device)
     parts = [tensor._indices().t(), _scaled(tensor._values(), options.prescale), shape]
 
     def reduce(gathered: list[GatherResult]) -> torch.Tensor:
         indices, values, shapes = (part.tensor for part in gathered)
-        if bool((shapes != shapes[0]).any()):
+        if len(shapes) and bool((shapes != shapes[0]).any()):
             per_rank = ", ".join(
                 f"rank {rank} has {shape}"
                 for rank, shape in zip(process_set.ranks, shapes.tolist(), strict=True)
             )
             raise MismatchError(f"{label}: the shapes differ: {per_rank}")
-        # Check the invariants, because the indices come from other ranks.
         total = torch.sparse_coo_tensor(
-            indices.t(), values, tensor.shape, check_invariants=True
+            indices.t(), values, tensor.shape, check_invariants=checks_indices
         ).coalesce()
         summed = total.values()
         if options.reduce_op == ReduceOp.AVERAGE:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -57,13 +57,24 @@ def divide_all(tensors: Sequence[torch.Tensor], divisor: float) -> None:
             torch._foreach_div_([tensors[i] for i in positions], divisor)
 
 
+def to_host_all(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns dense tensors on the CPU, without a copy if they are there. Waits for a GPU once."""
+    copies = []
+    devices = set()
+    for tensor in tensors:
+        copies.append(tensor.to("cpu", non_blocking=tensor.is_cuda))
+        if tensor.is_cuda:
+            devices.add(tensor.device)
+    for device in devices:
+        torch.cuda.current_stream(device).synchronize()
+    return copies
+
+
 def read_all(tensors: Sequence[torch.Tensor]) -> list[Any]:
     """Returns the values of small tensors of one shape. Waits for a GPU once."""
     groups = _positions_by_type(tensors)
     stacks = [torch.stack([tensors[i] for i in positions]) for positions in groups]
-    copies = [stack.to("cpu", non_blocking=stack.is_cuda) for stack in stacks]
-    for device in {stack.device for stack in stacks if stack.is_cuda}:
-        torch.cuda.current_stream(device).synchronize()
+    copies = to_host_all(stacks)
     values: dict[int, Any] = {}
     for positions, copy in zip(groups, copies, strict=True):
         values.update(zip(positions, copy.tolist(), strict=True))

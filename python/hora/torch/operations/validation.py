@@ -61,7 +61,7 @@ def with_codec(options: Options, codec: Codec, name: str | None = "") -> Options
 
 
 def as_bucket(options: Options) -> Options:
-    """Returns the uncompressed ``options`` for a bucket of GPU gradients, which is never fused."""
+    """Returns ``options`` for a bucket of GPU gradients, which is never fused."""
     return Options(
         options.kind,
         reduce_op=options.reduce_op,
@@ -69,6 +69,7 @@ def as_bucket(options: Options) -> Options:
         postscale=options.postscale,
         process_set=options.process_set,
         priority=options.priority,
+        compression=options.compression,
         is_bucket=True,
     )
 

@@ -7,6 +7,7 @@ import sys
 from typing import NamedTuple
 
 import torch
+from torch.nn.parameter import UninitializedParameter
 
 from hora.core.ops import reset_count
 from hora.process_sets import ProcessSet
@@ -151,13 +152,20 @@ class BucketAgreement:
             raise different_trainable_error(min(disputed), names_by_rank)
 
     def _signature(self) -> _Signature:
-        needs_bucket = self._parameters.needs_bucket
+        # Every step runs this, so it inlines needs_bucket() and gradient_dtype().
         return [
-            (state.index, state.revision, p.requires_grad, gradient_dtype(p), p.numel())
+            (
+                state.index,
+                state.revision,
+                p.requires_grad,
+                getattr(p, "grad_dtype", None) or p.dtype,
+                p.numel(),
+            )
             for state in self._parameters.states
             if (p := state.parameter).is_cuda
             and (p.requires_grad or p.grad is not None)
-            and needs_bucket(state)
+            and (state.group is None or state.group.is_bucket)
+            and not isinstance(p, UninitializedParameter)
         ]
 
     def _apply(self, layout: _Layout) -> None:

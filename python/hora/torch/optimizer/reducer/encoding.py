@@ -128,6 +128,17 @@ class GradientEncoding:
         """Returns the allreduce options for the tensors of one operation."""
         return self._policy.options_for(name, payloads)
 
+    def codec_for(self, parameter: torch.Tensor) -> Codec | None:
+        """Returns the codec that compresses the parameter's dense gradient after the warm-up."""
+        if (codec := self.codec) is None:
+            return None
+        payload = parameter
+        if (unpruned := self.unpruned()) is not None or parameter.is_complex():
+            numel = parameter.numel() if unpruned is None else unpruned.numel
+            shape = [1] * (parameter.dim() - 1) + [numel * (2 if parameter.is_complex() else 1)]
+            payload = torch.empty(shape, device="meta")
+        return codec if codec.takes(payload) else None
+
     def is_gathered(self, gradient: torch.Tensor) -> bool:
         """Returns whether the gradient is gathered as sparse rows instead of allreduced."""
         return gradient.is_sparse and not self._sparse_as_dense

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -14,6 +14,7 @@ from hora.process_sets import ProcessSet, id_of
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.codec_policy import LossScale, scale_residuals
 from hora.torch.operations.residual_guard import ResidualGuard
+from hora.torch.optimizer.reducer.residual_store import ResidualStore
 from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch_patches import callers
 
@@ -47,19 +48,19 @@ class ErrorFeedback:
         self._is_relative = True  # False if loaded residuals still include the mean weight
         self._is_scaled = False  # whether the residuals include the scale of ``scaler``
         self._saved: dict[str, int] = {}  # the count in ``sent`` of each saved operation
-        self._copies: dict[str, _core.SavedResiduals] = defaultdict(_core.SavedResiduals)
+        self.store = ResidualStore(process_set)
         self._replacement: dict[str, Any] | None = None  # loaded while operations were saved
 
     def set_prefix(self, prefix: str) -> None:
         """Sets the prefix of the operation names and passes loaded residuals to the engine."""
-        self._prefix = prefix
+        self._prefix = self.store.prefix = prefix
         loaded, self._loaded = self._loaded, {}
         if loaded:
             self._has_sent |= bool(loaded["errors"])  # they must follow the next change of scale
             fraction = loaded["ranks"] / self._process_set.size()
             for name, residuals in loaded["errors"].items():
                 for index, residual in enumerate(residuals):
-                    self._store(name, index, residual * fraction)
+                    self._write(name, index, residual * fraction)
             for name, count in loaded.get("sent", {}).items():
                 self._sent[f"{prefix}{name}"] = count
 
@@ -96,16 +97,13 @@ class ErrorFeedback:
 
     def save(self, name: str) -> None:
         """Copies the state of an operation that is about to start, unless there is a copy."""
-        if name in self._saved:
-            return
-        full_name = f"{self._prefix}{name}"
-        self._copies[name].save(id_of(self._process_set), full_name)
-        self._saved[name] = self._sent[full_name]
+        self.store.save(name)
+        self._saved.setdefault(name, self._sent[f"{self._prefix}{name}"])
 
     def restore(self, names: Iterable[str]) -> None:
         """Undoes those of the operations that were saved. They must have completed."""
         for name in self._saved.keys() & names:
-            self._copies[name].restore()
+            self.store.restore(name)
             self._sent[f"{self._prefix}{name}"] = self._saved.pop(name)
         if not self._saved:
             self.drop_saved()
@@ -113,12 +111,13 @@ class ErrorFeedback:
     def restore_residuals(self) -> None:
         """Undoes all saved operations, except for ``sent``, so that one rank may do so alone."""
         for name in self._saved:
-            self._copies[name].restore()
+            self.store.restore(name)
         self.drop_saved()
 
     def drop_saved(self) -> None:
         """Makes the saved operations final. Their copies are reused in the next step."""
         self._saved.clear()
+        self.store.drop_saved()
         if self._replacement is not None:
             replacement, self._replacement = self._replacement, None
             self.load_state_dict(replacement)
@@ -131,16 +130,11 @@ class ErrorFeedback:
         residuals = list(self._residuals())
         average_residuals([residual for _, _, residual in residuals], self._process_set)
         for name, index, residual in residuals:
-            self._store(name, index, residual)
+            self._write(name, index, residual)
 
     def clear(self, name: str) -> None:
         """Zeroes the residuals of one operation, whose parameter was replaced."""
-        if name in self._saved:
-            self._copies[name].zero()
-            return
-        for op_name, index, residual in self._residuals(name):
-            if op_name == name:
-                self._store(name, index, torch.zeros_like(residual))
+        self.store.zero(name)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals; empty without compression."""
@@ -149,11 +143,8 @@ class ErrorFeedback:
         if self._scale is not None and _core.is_initialized():
             self._scale.update()
         residuals: dict[str, list[torch.Tensor]] = {}
-        for name, _, residual in self._residuals():
-            residuals.setdefault(name, []).append(residual)
-        for name in self._saved:
-            residuals[name] = list(map(_as_tensor, self._copies[name].values()))
-        residuals = {name: tensors for name, tensors in residuals.items() if tensors}
+        for (name, _), values in self.store.read_restored():
+            residuals.setdefault(name, []).append(_as_tensor(values))
         sent = {name.removeprefix(self._prefix or ""): n for name, n in self._sent.items()}
         sent = {name: count for name, count in (sent | self._saved).items() if count}
         if not residuals and not sent:
@@ -168,7 +159,7 @@ class ErrorFeedback:
             self._replacement = copy.deepcopy(state)
             return
         for name, index, residual in self._residuals():
-            self._store(name, index, torch.zeros_like(residual))
+            self._write(name, index, torch.zeros_like(residual))
         self._sent.clear()
         if self.guard is not None:
             self.guard.load_state_dict(state.get("guard", {}))
@@ -182,17 +173,11 @@ class ErrorFeedback:
         if self._scale is None and self.scaler and self._is_scaled and self._has_sent:
             self._scale = LossScale(self.scaler, id_of(self._process_set), str(self._prefix))
 
-    def _residuals(self, name_prefix: str = "") -> Iterator[tuple[str, int, torch.Tensor]]:
-        if self._prefix is None or not _core.is_initialized() or not self._process_set.included():
-            return
-        set_id = id_of(self._process_set)
-        for name, index, values in _core.compression_errors(set_id, self._prefix + name_prefix):
-            yield name.removeprefix(self._prefix), index, _as_tensor(values)
+    def _residuals(self) -> Iterator[tuple[str, int, torch.Tensor]]:
+        return ((*key, _as_tensor(values)) for key, values in self.store.read())
 
-    def _store(self, name: str, index: int, residual: torch.Tensor) -> None:
-        values = residual.contiguous().numpy()
-        full_name = f"{self._prefix}{name}"
-        _core.set_compression_errors(id_of(self._process_set), full_name, index, values)
+    def _write(self, name: str, index: int, residual: torch.Tensor) -> None:
+        self.store.write((name, index), residual.contiguous().numpy())
 
 
 def _as_tensor(values: bytes) -> torch.Tensor:

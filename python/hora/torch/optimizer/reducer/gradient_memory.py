@@ -26,6 +26,8 @@ def gradient_checksum(gradient: torch.Tensor) -> int:
     if gradient.is_sparse:
         gradient = gradient.coalesce()
         return (checksum(gradient.indices()) + checksum(gradient.values())) % (1 << 32)
+    if _is_plain_memory(gradient):  # every step of wrap_optimizer reads all gradients
+        return _core.checksum([gradient])
     with torch._C.DisableTorchFunctionSubclass():
         return checksum(gradient.detach().resolve_conj().resolve_neg())
 
@@ -34,12 +36,12 @@ def is_cleared(gradient: torch.Tensor | None) -> bool:
     """Returns whether a gradient is missing or zero. Reads it, and thus waits for a GPU."""
     if gradient is None:
         return True
-    return not (gradient.coalesce().values() if gradient.is_sparse else gradient).any()
+    return not _values_of(gradient).any()
 
 
 def find_cleared(gradients: Mapping[int, torch.Tensor]) -> set[int]:
     """Returns the keys of the gradients that are zero. Reads those of a GPU together."""
-    on_gpu = {key: each for key, each in gradients.items() if _is_dense_on_gpu(each)}
+    on_gpu = {key: _values_of(each) for key, each in gradients.items() if _is_on_gpu(each)}
     is_zero = dict(zip(on_gpu, are_zero(list(on_gpu.values())), strict=True))
     is_zero |= {key: is_cleared(each) for key, each in gradients.items() if key not in on_gpu}
     return {key for key in gradients if is_zero[key]}
@@ -49,8 +51,8 @@ def are_all_cleared(gradients: Iterable[torch.Tensor | None]) -> bool:
     """Returns whether all gradients are missing or zero. Reads those of a GPU last and together."""
     on_gpu = []
     for gradient in gradients:
-        if gradient is not None and _is_dense_on_gpu(gradient):
-            on_gpu.append(gradient)
+        if gradient is not None and _is_on_gpu(gradient):
+            on_gpu.append(_values_of(gradient))
         elif not is_cleared(gradient):
             return False
     return all(are_zero(on_gpu))
@@ -63,8 +65,24 @@ def can_copy(gradient: torch.Tensor | None) -> bool:
     return gradient.is_cpu and gradient.layout in (torch.strided, torch.sparse_coo)
 
 
-def _is_dense_on_gpu(gradient: torch.Tensor) -> bool:
-    return gradient.is_cuda and type(gradient) is torch.Tensor and gradient.layout is torch.strided
+def _is_on_gpu(gradient: torch.Tensor) -> bool:
+    is_known = gradient.layout in (torch.strided, torch.sparse_coo)
+    return gradient.is_cuda and type(gradient) is torch.Tensor and is_known
+
+
+def _values_of(gradient: torch.Tensor) -> torch.Tensor:
+    return gradient.coalesce().values() if gradient.is_sparse else gradient
+
+
+def _is_plain_memory(gradient: torch.Tensor) -> bool:
+    """Returns whether the host's memory holds the values as they are, and in their order."""
+    return (
+        type(gradient) is torch.Tensor
+        and gradient.is_cpu
+        and gradient.layout is torch.strided
+        and gradient.is_contiguous()
+        and not (gradient.requires_grad or gradient.is_conj() or gradient.is_neg())
+    )
 
 
 def _memory_checksum(gradient: torch.Tensor) -> int:

@@ -29,11 +29,9 @@ class UnprunedIndices(NamedTuple):
         return values.new_zeros(self.mask.shape).masked_scatter_(self.mask, values)
 
     def _flat_indices(self) -> torch.Tensor:
-        # mask.cumsum() would allocate two int64 tensors of the mask's size.
-        dtype = torch.int32 if self.numel < torch.iinfo(torch.int32).max else torch.int64
-        totals = self.mask.flatten().to(dtype).cumsum_(0)
-        counts = torch.arange(1, self.numel + 1, dtype=dtype, device=self.mask.device)
-        return torch.searchsorted(totals, counts)
+        if not self.numel:  # older releases of PyTorch crash on an empty mask
+            return self.mask.new_empty(0, dtype=torch.int64)
+        return self.mask.flatten().nonzero_static(size=self.numel)
 
 
 class PruningMasks:

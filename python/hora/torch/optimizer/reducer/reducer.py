@@ -258,8 +258,10 @@ class GradientReducer:
         """Removes the hooks, and returns the prefix of the operation names for a successor."""
         self.assign_names()
         self._reductions.discard_copies()  # the successor reuses their names
+        self.feedback.store.separate(self.names)
         self._tracked.close()
-        self._set_step_guard(False)
+        if self._step_guard is not None:
+            self._step_guard.close()
         return self.prefix
 
     # --- settings --------------------------------------------------------------------------------
@@ -334,9 +336,10 @@ class GradientReducer:
         self._tracked.configure()
         self._abandon_passes()
 
-    def guard_step(self, optimizer: torch.optim.Optimizer) -> None:
+    def guard_step(self, optimizer: torch.optim.Optimizer, call: str) -> StepGuard:
         """Makes the wrapped optimizer reject the steps of a loop that never reduces."""
-        self._step_guard = StepGuard(optimizer, self._step)
+        self._step_guard = StepGuard(optimizer, self._step, call)
+        return self._step_guard
 
     def set_gradient_callback(self, method: Callable[[torch.Tensor], None]) -> None:
         """Passes each parameter to a weakly held method after its backward pass.

@@ -9,10 +9,12 @@ from typing import Any, NamedTuple
 import torch
 
 from hora._core import Overlap
+from hora.codecs import Codec
 from hora.errors import ErrorReason, HoraError, MismatchError
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.tensor_lists import divide_all
 from hora.torch.operations.tensors import has_aliases
+from hora.torch.operations.validation import Options, as_bucket, with_codec
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.gradient_memory import can_copy
@@ -23,6 +25,7 @@ from hora.torch.optimizer.reducer.parameter_state import (
     operation_name,
 )
 from hora.torch.optimizer.reducer.pruning_masks import UnprunedIndices
+from hora.torch.optimizer.reducer.residual_store import shared_name
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.votes import WHOLE_STEP, ParameterVote
 from hora.torch.optimizer.reducer.weighted_average import (
@@ -32,7 +35,7 @@ from hora.torch.optimizer.reducer.weighted_average import (
     start_each,
     start_group,
 )
-from hora.torch.optimizer.replica_check import digest_of
+from hora.torch.optimizer.replica_check import allreduce_max, digest_of
 
 _REGULAR = ParameterVote()
 
@@ -47,6 +50,19 @@ class _Encoded(NamedTuple):
     is_copy: bool
     is_gathered: bool
     unpruned: UnprunedIndices | None  # the mask with which it was sent
+
+
+class _Operation(NamedTuple):
+    """The gradients that are submitted together."""
+
+    name: str
+    states: list[ParameterState]
+    bucket_options: Options | None = None  # None outside a bucket, where the encoding selects them
+    residual_names: Sequence[str] = ()  # several if the gradients of a bucket share a codec
+
+    @classmethod
+    def outside_bucket(cls, name: str, states: list[ParameterState]) -> _Operation:
+        return cls(name, states, None, () if states[0].encoding.codec is None else [name])
 
 
 class Reductions:
@@ -245,10 +261,10 @@ class Reductions:
         for state in groups.values():
             members = [each for each in state.group_members if each.index in combined.sent]
             discarded += members
-            for name, parts in _operations(members, state.group, combined.gathered):
-                if not self.is_any_sent(parts):
+            for operation in self._operations(members, state.group, combined.gathered):
+                if not self.is_any_sent(parts := operation.states):
                     zeros = [part.new_zeros(int(part.index in combined.gathered)) for part in parts]
-                    fillers.append(self._submit(name, parts, zeros, factor, is_copy=True))
+                    fillers.append(self._submit(operation, zeros, factor, is_copy=True))
         for handle, restores in fillers:
             _drain(handle, restores[0])
         self.discard(discarded)
@@ -366,7 +382,13 @@ class Reductions:
     def _encoding_by_key(self) -> Callable[[str], GradientEncoding]:
         parameters = self._parameters
         encodings = {parameters.key(state.name): state.encoding for state in parameters.states}
-        return lambda key: encodings.get(key, self._encoding)
+
+        def prepare(key: str) -> GradientEncoding:
+            # The caller sends the tensor alone, with the residual of the gradient of that name.
+            self._feedback.store.separate([key.removeprefix(parameters.prefix)])
+            return encodings.get(key, self._encoding)
+
+        return prepare
 
     def _step_factor(self) -> float | None:
         return self._factor.step_factor(self._parameters.prefix, self.weight)
@@ -382,54 +404,108 @@ class Reductions:
             gradient: Any = state.parameter.grad if is_copy else state.gradient_to_reduce()
             if state.encoding.is_gathered(gradient):
                 gathered.add(state.index)
-        for name, parts in _operations(states, group, gathered):
+        for operation in self._operations(states, group, gathered):
+            parts = operation.states
             try:
                 tensors = self._sender.take([part.index for part in parts], overlap)
                 factor = self._step_factor()  # may rescale the residuals, which _submit copies
-                handle, restores = self._submit(name, parts, tensors, factor, is_copy=is_copy)
+                handle, restores = self._submit(operation, tensors, factor, is_copy=is_copy)
             except BaseException:
                 self._sender.discard([part.index for part in parts])
-                self._feedback.restore([name])
+                self._feedback.restore([operation.name, *(part.name for part in parts)])
                 raise
             for part, restore in zip(parts, restores, strict=True):
                 self._encoded[part.index] = _Encoded(
                     handle, restore, is_copy, part.index in gathered, part.encoding.unpruned()
                 )
 
+    def _operations(
+        self, states: list[ParameterState], group: GradientGroup | None, gathered: Container[int]
+    ) -> Iterator[_Operation]:
+        """Divides gradients into operations. Sparse rows are gathered separately."""
+        dense = []
+        for state in states:
+            if group is None or state.index in gathered:
+                yield _Operation.outside_bucket(state.name, [state])
+            else:
+                dense.append(state)
+        if group is not None and group.is_bucket:
+            yield from self._bucket_operations(dense)
+        elif group is not None and dense:
+            yield _Operation.outside_bucket(group.name, dense)
+
+    def _bucket_operations(self, states: list[ParameterState]) -> Iterator[_Operation]:
+        """Yields one operation for each codec, and one for the rest. Advances the warm-up."""
+        by_codec: dict[Codec | None, list[ParameterState]] = {}
+        for state in states:
+            codec = state.encoding.codec_for(state.parameter)
+            key = self._parameters.key(state.name)
+            if codec is not None and self._encoding.sent[key] < codec.warmup:
+                if self._parameters.settings.ends_with_pass:
+                    self._feedback.save(state.name)
+                self._encoding.sent[key] += 1
+                codec = None
+            by_codec.setdefault(codec, []).append(state)
+        plain = self._encoding.op_options
+        for codec, members in by_codec.items():
+            if codec is None:
+                yield _Operation(operation_name(members), members, as_bucket(plain))
+            else:
+                names = [state.name for state in members]
+                name = shared_name(names) if len(names) > 1 else names[0]
+                yield _Operation(name, members, as_bucket(with_codec(plain, codec)), names)
+
+    def _prepare_residuals(self, operation: _Operation, *, may_be_undone: bool) -> None:
+        if len(operation.residual_names) > 1:  # a pruned gradient is sent as two tensors
+            keys = [(s.name, i) for s in operation.states for i in range(1 + s.encoding.is_pruned)]
+            self._feedback.store.share(operation.name, keys)
+        else:
+            self._feedback.store.separate([operation.name])
+        for name in operation.residual_names if may_be_undone else ():
+            self._feedback.save(name)
+
     def _submit(
         self,
-        name: str,
-        states: list[ParameterState],
+        operation: _Operation,
         tensors: list[torch.Tensor],
         factor: float | None,
         *,
         is_copy: bool,
     ) -> Started:
         """Starts one operation, which reduces the tensors in place."""
-        may_be_undone = is_copy or self._parameters.settings.ends_with_pass
-        if may_be_undone and states[0].encoding.codec is not None:
-            self._feedback.save(name)
+        name, states, options, residual_names = operation
+        if residual_names:
+            may_be_undone = is_copy or self._parameters.settings.ends_with_pass
+            self._prepare_residuals(operation, may_be_undone=may_be_undone)
         if all(map(self._keeps_layout, states)):
             tensors = list(map(in_memory_order, tensors))
         encodings = [state.encoding for state in states]
         group = states[0].group
-        is_bucket = group is not None and group.is_bucket and encodings[0].codec is None
         key = self._parameters.key(name)
         digest = None
         if group and len(states) < len(group.states) and name != states[0].name:
             digest = digest_of(state.name for state in states)  # the name does not identify them
-        return start_group(key, tensors, encodings, factor, is_bucket=is_bucket, digest=digest)
+        return start_group(key, tensors, encodings, factor, op_options=options, digest=digest)
 
     def _keeps_layout(self, state: ParameterState) -> bool:
         """Returns whether a gradient is sent in its memory order, which saves a GPU two copies."""
         return state.parameter.is_cuda and self._keeps_layouts and state.encoding.is_elementwise
+
+    def _are_same_on_all_ranks(self, states: list[ParameterState]) -> bool:
+        digest = digest_of(sorted(state.name for state in states))
+        key = self._parameters.key("layouts()")
+        high, low = allreduce_max([digest, -digest], self._encoding.process_set, key)
+        return high == -low
 
     def _handle_errors(self, errors: dict[int, HoraError]) -> None:
         """Repeats the reductions that failed for their layout, and raises the first other error."""
         failed = {self._parameters.states[index]: errors[index] for index in sorted(errors)}
         # If the ranks' memory layouts differ, so do the shapes, and all ranks get this error.
         mismatched = (s for s in failed if failed[s].reason is ErrorReason.SHAPE_MISMATCH)
-        if repeated := list(filter(self._keeps_layout, mismatched)):
+        repeated = list(filter(self._keeps_layout, mismatched))
+        if repeated and not self._are_same_on_all_ranks(repeated):
+            repeated = []
+        if repeated:
             self._keeps_layouts = False
             named = ((self._parameters.key(s.name), s.gradient_to_reduce()) for s in repeated)
             start_each(named, self._encoding_by_key(), None)()  # they are already weighted
@@ -446,22 +522,6 @@ class Reductions:
                     has_frozen=not all(each.can_train for each in members),
                 )
             raise error
-
-
-def _operations(
-    states: list[ParameterState], group: GradientGroup | None, gathered: Container[int]
-) -> Iterator[tuple[str, list[ParameterState]]]:
-    """Yields the name and the members of each operation. Sparse rows are gathered separately."""
-    dense = []
-    for state in states:
-        # A codec keeps its residuals by the operation's name, which must outlast the buckets.
-        is_alone = group is None or (group.is_bucket and state.encoding.codec is not None)
-        if is_alone or state.index in gathered:
-            yield state.name, [state]
-        else:
-            dense.append(state)
-    if group is not None and dense:
-        yield operation_name(dense) if group.is_bucket else group.name, dense
 
 
 def _values_of(gradient: torch.Tensor) -> torch.Tensor:

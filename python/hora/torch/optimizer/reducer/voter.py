@@ -77,7 +77,7 @@ class Voter:
         is_replaced = dict(self._parameters.records.changes())  # has each changed gradient
         checksum = 0
         is_unread = False
-        on_gpu: dict[str, torch.Tensor] = {}  # by name
+        on_gpu: dict[str, list[torch.Tensor]] = {}  # by name
         for state in states:
             if (gradient := state.parameter.grad) is None:
                 continue
@@ -85,12 +85,12 @@ class Voter:
             # Reading a GPU's gradients would make the host wait, for example after every clipping.
             if not (gradient.is_cpu or reads_all or is_replaced.get(state.index)):
                 is_unread = True
-            elif gradient.is_cuda and type(gradient) is torch.Tensor and not gradient.is_sparse:
-                on_gpu[state.name] = gradient.detach()
+            elif gradient.is_cuda and type(gradient) is torch.Tensor:
+                on_gpu[state.name] = _dense_parts(gradient.detach())
             else:
                 checksum += crc32(state.name.encode(), gradient_checksum(gradient))
         if on_gpu:
-            checksum += gpu_checksum(on_gpu[name] for name in sorted(on_gpu))
+            checksum += gpu_checksum(part for name in sorted(on_gpu) for part in on_gpu[name])
         are_replaced = all(is_replaced.get(state.index) for state in states if state.can_train)
         return Vote(
             place,
@@ -156,10 +156,9 @@ class Voter:
 
     def _is_irregular(self) -> bool:
         parameters = self._parameters
-        if parameters.settings.ends_with_pass and any(
-            s.parameter.grad is None and s.parameter.requires_grad for s in parameters.states
-        ):
-            return True
+        for state in parameters.states if parameters.settings.ends_with_pass else ():
+            if state.parameter.grad is None and state.parameter.requires_grad:
+                return True
         is_sent = parameters.sender.is_sent
         for index in parameters.records.frozen():
             if parameters.states[index].parameter.grad is not None or is_sent(index):
@@ -168,3 +167,10 @@ class Voter:
             len({is_sent(state.index) for state in group.states if state.can_train}) > 1
             for group in parameters.groups
         )
+
+
+def _dense_parts(gradient: torch.Tensor) -> list[torch.Tensor]:
+    if not gradient.is_sparse:
+        return [gradient]
+    gradient = gradient.coalesce()
+    return [gradient.indices(), gradient.values()]

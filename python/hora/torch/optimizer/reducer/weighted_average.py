@@ -24,7 +24,6 @@ from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
 from hora.torch.operations.tensor_lists import divide_all, multiply_all
-from hora.torch.operations.validation import as_bucket
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore, pack_all
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
@@ -41,26 +40,26 @@ def start_group(
     encodings: Sequence[GradientEncoding],
     factor: float | None,
     *,
-    is_bucket: bool = False,
+    op_options: Options | None = None,
     digest: int | None = None,
 ) -> Started:
     """Starts the reduction of one sparse tensor, or of dense ones in place and with one codec.
 
     The tensors are first multiplied by ``factor``, unless it is None. A ``digest`` is sent as the
     shape of an empty tensor, so that the operation fails unless all ranks have the same one.
+    By default, the first encoding selects the ``op_options``.
     """
     if encodings[0].is_gathered(tensors[0]):
         return _gather_rows(name, tensors[0], encodings[0], factor)
     if factor is not None:
         multiply_all(tensors, factor)
     payloads, restores = pack_all(tensors, encodings)
-    op_options = encodings[0].options_for(name, payloads)
+    if op_options is None:
+        op_options = encodings[0].options_for(name, payloads)
     if factor is not None:
         payloads = [*payloads, payloads[-1].new_empty(0)]
     if digest is not None:
         payloads = [*payloads, payloads[-1].new_empty(0, digest)]
-    if is_bucket:
-        op_options = as_bucket(op_options)
     return start_group_in_place(name, payloads, op_options), restores
 
 
@@ -70,7 +69,13 @@ def _gather_rows(
     gradient = gradient.coalesce()  # merges duplicate rows, so that fewer are sent
     if factor is not None:
         multiply_all([gradient.values()], factor)
-    handle = start_sparse(name, gradient, encoding.op_options, encoding.process_set)
+    handle = start_sparse(
+        name,
+        gradient,
+        encoding.op_options,
+        encoding.process_set,
+        checks_indices=not gradient.is_cuda,
+    )
     return handle, [handle.wait]
 
 
