@@ -1,5 +1,8 @@
 """The first collective of an elastic call, in which the survivors wait for new processes.
 
+The survivors run the reset callbacks as soon as hora has restored all that they may use, or earlier
+if a new process is blocked in a collective that only they can match.
+
 A new process either reaches the call, or blocks in a collective of its setup code that needs the
 survivors. It then stays there until they act, so the outcome does not depend on when they look.
 One survivor reads the ranks' reports, and stores its finding at rank 0 for the others.
@@ -27,12 +30,16 @@ _OUTSIDE = [-1] * 3  # the numbers of a rank that is not in an elastic call
 class Setup(NamedTuple):
     """The actions with which a survivor matches the collectives of a new process's setup code."""
 
+    is_restored: Callable[[], bool]  # the callbacks need no further collective of hora
     add_next_sets: Callable[[], bool]  # returns False if no process set is missing
     run_callbacks: Callable[[], None]  # matches all the remaining collectives
 
 
 def gather_on_arrival(numbers: Sequence[int], setup: Setup | None) -> list[list[int]]:
-    """Returns the ``numbers`` of all ranks. Meanwhile, runs what they wait for of ``setup``."""
+    """Returns the ``numbers`` of all ranks. Meanwhile, runs the due actions of ``setup``."""
+    if setup is not None and setup.is_restored():
+        setup.run_callbacks()
+        setup = None
     attempt = 0
     while True:
         handle, wait = _start_arrival(numbers)
@@ -73,7 +80,7 @@ def _match_setup(arrival: _core.Handle, setup: Setup, attempt: int) -> bool:
     """Returns True after running the callbacks, or False if ``arrival`` has not needed them."""
     step = 0
     while name := _next_setup_collective(arrival, f"setup collective {attempt}.{step}"):
-        if name != AGREEMENT or not setup.add_next_sets():
+        if name != AGREEMENT or not setup.add_next_sets() or setup.is_restored():
             setup.run_callbacks()
             return True
         step += 1

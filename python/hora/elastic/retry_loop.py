@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
 from hora._internal.script_warnings import warn
-from hora.core.ops import initial_sequence_counters, save_sequence_counters
+from hora.core.ops import count_collectives, initial_sequence_counters, save_sequence_counters
 from hora.diagnosis.elastic_stalls import elastic_stalls
 from hora.elastic.arrival import Setup
 from hora.elastic.stages.replay import Replay, stages
@@ -159,6 +159,7 @@ class _Call:
         self._sets = registration_batches()
         self._started_stage: int | None = None  # the state has a commit of this stage
         self._has_reset_first = False  # the callbacks have run in the current group
+        self._is_reset_collective = False  # they have run a collective
         if not (stages.index or stages.is_nested) or not detect.session.may_replace_ranks():
             _Call._first_sets = self._sets
             _Call._early_sets = registration_batches(before_collectives=True)
@@ -208,19 +209,14 @@ class _Call:
         elastic_stalls.is_admitting = is_new_group
         self._has_reset_first = False
         setup = None
-        resets_at_once = is_new_group and self._may_reset_at_once()
         if is_new_group and attempts.has_contexts:  # a new process runs its setup code alone
             _add_missing(_Call._first_sets)
-        elif resets_at_once:
-            self._start_stage()
-            self._state.on_reset()
-            wait_for_device()
         elif is_new_group:
             _add_missing(_Call._early_sets)
-            setup = Setup(lambda: _add_next(_Call._first_sets), self._reset_first)
+            setup = Setup(
+                self._is_restored, lambda: _add_next(_Call._first_sets), self._reset_first
+            )
         replay = stages.catch_up(setup)
-        if resets_at_once:  # the state of a replay replaces the effect of the callbacks
-            _Call._needs_reset = replay is not None
         if is_new_group:
             _add_missing(_Call._first_sets)
         elastic_stalls.is_admitting = False
@@ -228,31 +224,26 @@ class _Call:
             detect.session.send_to_launcher(RanksArrived())
         return replay
 
-    def _may_reset_at_once(self) -> bool:
-        """Returns whether the reset callbacks have the same effect before and after the arrival.
-
-        A new process may then wait for them in a way that hora cannot see, such as for a file.
-        """
+    def _is_restored(self) -> bool:
+        """Returns whether no collective of hora remains that should precede the reset callbacks."""
         return not (
-            attempts.has_contexts
-            or self._hooks._resumes_before_reset
-            or self._sets
-            or _Call._first_sets
-            or _Call._has_setup_collectives  # the callbacks may need the initial sequence counters
+            self._hooks._resumes_before_reset
+            or stages.has_optional_broadcasts
+            or self._sets != _Call._first_sets
+            or any(map(unregistered, _fitting(self._sets)))
         )
 
     def _reset_first(self) -> None:
-        """Runs the reset callbacks for a new process that waits for their collectives.
-
-        Otherwise they follow the collectives that restore what they may use: groups, process sets
-        or a ``TorchState``.
-        """
+        """Runs the reset callbacks while new processes may still run their setup code."""
+        repeats_setup = _Call._has_setup_collectives or not self._is_restored()
         self._has_reset_first = True
         if not self._hooks._resumes_before_reset:
             self._start_stage()  # so that a further failure undoes the callbacks
-        with initial_sequence_counters():
+        collectives = count_collectives()
+        with initial_sequence_counters() if repeats_setup else nullcontext():
             self._hooks._reset_first(self._state.on_reset)
             wait_for_device()
+        self._is_reset_collective = count_collectives() > collectives
         _Call._needs_reset = False
         _add_missing(_Call._first_sets)
 
@@ -264,7 +255,9 @@ class _Call:
         self._hooks._is_stale = False
         result = stages.skip(self._recorder, replay)
         # The final state of the call has replaced the effect of the reset callbacks.
-        if self._has_reset_first and not replay.is_shared:
+        if self._has_reset_first and not self._is_reset_collective:
+            _Call._needs_reset = True
+        elif self._has_reset_first and not replay.is_shared:
             stages.is_stale = True  # this rank cannot run their collectives again alone
         return result
 

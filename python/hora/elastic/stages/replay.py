@@ -57,9 +57,11 @@ class Stages:
     Attributes:
         is_nested: Whether the current call is inside another one, whose stage it belongs to.
         is_stale: Whether the state lacks the result of an earlier stage until it is synchronized.
+        has_optional_broadcasts: Whether a new process waits for an answer in ``run_if_together``.
     """
 
     def __init__(self) -> None:
+        self.has_optional_broadcasts = False
         self.start_job()
 
     def start_job(self) -> None:
@@ -115,6 +117,7 @@ class Stages:
             if not detect.is_elastic():
                 broadcast()
         else:
+            self.has_optional_broadcasts = True
             try:
                 with self.optional_collectives():
                     if are_all_outside():
