@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from difflib import get_close_matches
 from functools import partial
+from inspect import signature
 from typing import Any
 
 import torch
@@ -19,11 +21,11 @@ from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.optimizer import BackwardReducingOptimizer
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import default_names, parameters_of
-from hora.torch.optimizer.partial_step import eager
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE
 from hora.torch.optimizer.replica_check import allreduce_max, digest_of
 from hora.torch.optimizer_state import load_optimizer_state
 from hora.torch.state import broadcast_parameters
+from hora.torch_patches.dynamo import never_compile
 
 __all__ = ["wrap_optimizer"]
 
@@ -72,7 +74,7 @@ def wrap_optimizer(
     for path, module in model.named_modules():
         if any(map(is_lazy, _own_tensors(module, path).values())):
             _BroadcastOnFirstUse(module, path, process_set)
-    wrapped._require_use(optimizer)
+    wrapped._step_guard.require_use(wrapped._reducer.hooked_parameters)
     return wrapped
 
 
@@ -87,6 +89,14 @@ def _check_arguments(model: object, options: dict[str, Any]) -> None:
         raise UsageError(f"wrap_optimizer: {DDP_CAUSE}")
     if "named_parameters" in options:
         raise UsageError("wrap_optimizer: the model names the parameters. Remove named_parameters")
+    known = signature(BackwardReducingOptimizer).parameters.keys() - {
+        "optimizer",
+        "named_parameters",
+    }
+    if unknown := min(options.keys() - known, default=None):
+        close = get_close_matches(unknown, known, n=1)
+        hint = f"Did you mean '{close[0]}'?" if close else f"Use one of: {', '.join(sorted(known))}"
+        raise TypeError(f"wrap_optimizer() got an unexpected keyword argument '{unknown}'. {hint}")
 
 
 def _parameters_outside(
@@ -154,7 +164,7 @@ class _BroadcastOnFirstUse:
         self._process_set = process_set
         self._handle = module.register_forward_pre_hook(self)
 
-    @eager
+    @never_compile
     def __call__(self, module: nn.Module, _inputs: object) -> None:
         self._handle.remove()
         process_set = self._process_set

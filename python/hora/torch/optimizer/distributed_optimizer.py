@@ -49,19 +49,21 @@ from hora.torch.optimizer.parameter_names import (
     parameters_in,
     parameters_of,
 )
-from hora.torch.optimizer.partial_step import VERIFIED, eager, is_compiling
+from hora.torch.optimizer.partial_step import VERIFIED, is_compiling
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.phase import Phase
 from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.step_guard import StepGuard
 from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
 from hora.torch.optimizer.replica_check import ReplicaCheck, verify_same_parameters
 from hora.torch.optimizer.step_arguments import Closure, StepArguments
 from hora.torch.optimizer.strategy import AllReduce, Strategy
 from hora.torch.optimizer.wrapped_optimizer import GuardedParameters, WrappedOptimizer, signature_of
+from hora.torch_patches.dynamo import never_compile
 
 __all__ = ["DistributedOptimizer"]
 
@@ -157,10 +159,12 @@ class DistributedOptimizer(WrappedOptimizer):
         UsageError: An argument is invalid, or the options cannot be combined.
     """
 
+    _public_call = "DistributedOptimizer"  # what the script has called, for messages
     _settings: OptimizerSettings
     _strategy_spec: Strategy  # as passed by the caller; never attached
     _strategy: Strategy  # the attached copy
     _reducer: GradientReducer
+    _step_guard: StepGuard
     _is_member: bool
     _set_id: int  # the ID that the process set had when the reducer was built
     _initial_groups: int  # the number of parameter groups at that time
@@ -285,7 +289,7 @@ class DistributedOptimizer(WrappedOptimizer):
         for name, parameter in zip(names, parameters, strict=True):
             self._reducer.add(name, parameter, sparse_dim)
         self._reducer.group(settings.groups)
-        self._reducer.guard_step(self._inner)
+        self._step_guard = self._reducer.guard_step(self._inner, self._public_call)
         self._strategy.attach(self._inner, self._reducer, settings)
         if self._is_member:
             self._reducer.claim()
@@ -351,8 +355,8 @@ class DistributedOptimizer(WrappedOptimizer):
             return
         if type(self._strategy) is not AllReduce or settings.op == ReduceOp.ADASUM:
             raise UsageError(
-                f"{name} cannot change with an algorithm other than AllReduce(). Create a new "
-                "DistributedOptimizer"
+                f"{name} cannot change with an algorithm other than AllReduce(). Pass it to "
+                f"{self._public_call}"
             )
         if self._reducer.pending or self._reducer.is_reduced:
             raise UsageError(f"{name} cannot change during a step. Assign it after step()")
@@ -392,7 +396,7 @@ class DistributedOptimizer(WrappedOptimizer):
         is_plain = type(self._inner) in VERIFIED and type(self._strategy) is AllReduce
         return is_fused and is_plain and self._reducer.parameters[0].is_cuda
 
-    @eager
+    @never_compile
     def _guard_gradients(self, method: str = "") -> None:
         """Arranges that the caller finds reduced gradients, and communicates only if it must."""
         reducer = self._attributes.get("_reducer")
@@ -420,7 +424,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
         return guarded if self._may_reduce() else method
 
-    @eager
+    @never_compile
     def _check_gradients_exist(self, method: str) -> None:
         reducer = self._reducer
         if reducer.has_passes and all(parameter.grad is None for parameter in reducer.parameters):
@@ -430,7 +434,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "trains its own model. Use an ordinary optimizer with step_in_backward=True"
             )
 
-    @eager
+    @never_compile
     def _may_reduce(self) -> bool:
         """Returns whether a read may reduce gradients. A signal handler or a hook may not."""
         is_interrupted = (
@@ -438,18 +442,18 @@ class DistributedOptimizer(WrappedOptimizer):
         )
         return self._is_member and self._strategy.reduces_gradients and not is_interrupted
 
-    @eager
+    @never_compile
     def _before_iteration(self) -> None:
         if self._may_reduce() and self._reducer.has_local_gradients():
             self._reducer.before_access(self._reduce_for_reader)
 
-    @eager
+    @never_compile
     def _reduce_for_reader(self) -> None:
         """Reduces for a read by the script. Stall messages recognize this method by its name."""
         if self._may_reduce() and self._reducer.has_local_gradients():
             self._finish_reduction()
 
-    @eager
+    @never_compile
     def _reduce_before_closure(self) -> None:
         """Reduces the gradients of earlier passes, which optimizers such as SAM read first."""
         if self._is_member:
@@ -459,7 +463,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._reducer.pending and not self._strategy.frees_gradients:
             self._finish_reduction()
 
-    @eager
+    @never_compile
     def _finish_reduction(self, place: Place = Place.READ, *, for_step: bool = False) -> None:
         """Blocks until the gradients are reduced. The first call verifies the parameters.
 
@@ -518,8 +522,12 @@ class DistributedOptimizer(WrappedOptimizer):
         parameters = self._reducer.named_parameters(), self._reducer.all_parameters()
         self._reducer.update_overlap()  # the ranks may be on other hosts now
         steps = self._replica_check.steps if self._replica_check else 0
+        names = self._reducer.names
+        groups = [[names[index] for index in group] for group in self._settings.groups]
         try:
-            self._replica_check = verify_same_parameters(name, *parameters, self.process_set, steps)
+            self._replica_check = verify_same_parameters(
+                name, *parameters, self.process_set, steps, groups=groups, call=self._public_call
+            )
         except PeerFailedError:
             # Otherwise restoring the optimizer would wait for the reductions and fail again.
             self._reducer.discard()
@@ -534,7 +542,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._codec_size = self.process_set.size()
         if default_codec() == "auto" and self.process_set.rank() == 0:
             obstacle = "" if codec else "no codec is faster on this network"
-            report_compression("a DistributedOptimizer", codec, obstacle)
+            report_compression("an optimizer", codec, obstacle)
 
     def _catch_up(self) -> None:
         """Realigns the ranks if they have called ``join()`` since the last step."""
@@ -616,7 +624,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._add_parameters(names, parameters_of(self._inner)[before:])
         return result
 
-    @eager
+    @never_compile
     @signature_of(torch.optim.Optimizer.zero_grad)
     def zero_grad(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the wrapped optimizer's ``zero_grad`` with the same arguments.
@@ -709,7 +717,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "optimizer's step. Remove them, or use AllReduce()"
             )
 
-    @eager
+    @never_compile
     def _reduce_for_step(self, *, for_step: bool) -> None:
         already_reduced = self._reducer.phase is Phase.SYNCHRONIZED
         self._finish_reduction(Place.STEP, for_step=for_step)

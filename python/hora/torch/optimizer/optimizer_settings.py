@@ -92,9 +92,9 @@ def compression_or_default(
         obstacle = "its ranks are on one host"
     is_first = not is_placed or (process_set.included() and process_set.rank() == 0)
     if is_first and obstacle:
-        report_compression("a DistributedOptimizer", None, obstacle)
+        report_compression("an optimizer", None, obstacle)
     elif is_first and codec != "auto":  # "auto" reports its choice after the first step
-        report_compression("a DistributedOptimizer", codec)
+        report_compression("an optimizer", codec)
     return compression if obstacle else codec
 
 

@@ -28,9 +28,12 @@ _UNKNOWN = 1 << 62  # exceeds every sum of checksums
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 
 _REMEDY = (
-    "Create the optimizers in the same order on every rank, each with the same parameters. Pass "
-    "named_parameters=model.named_parameters() to match parameters by name instead of by position. "
+    "Create the optimizers in the same order on every rank, each with the same parameters. "
     "Do not collect parameters in a Python set, whose order differs between processes"
+)
+_NAMES_REMEDY = (
+    "Pass named_parameters=model.named_parameters() to match parameters by name instead of by "
+    "position"
 )
 _BROADCAST_ADVICE = (
     "Call hvd.broadcast_parameters(model, root_rank) before training and after join(), and change "
@@ -49,7 +52,10 @@ class ReplicaCheck:
         steps: The number of steps so far, including those of an earlier check.
     """
 
-    def __init__(self, op_name: str, process_set: ProcessSet, steps: int) -> None:
+    def __init__(
+        self, op_name: str, process_set: ProcessSet, steps: int, call: str = "DistributedOptimizer"
+    ) -> None:
+        self._call = call
         self._op_name = op_name
         self._process_set = process_set
         self.steps = steps
@@ -83,7 +89,7 @@ class ReplicaCheck:
         advice = describe_hyperparameters(values, self._process_set, self._maximum)
         if DivergenceWarning.issued == self._warnings_before:
             warn(
-                f"DistributedOptimizer: the ranks train different models: {difference}. "
+                f"{self._call}: the ranks train different models: {difference}. "
                 f"{advice or _BROADCAST_ADVICE}. Pass check_replicas=False if the difference is "
                 "intended",
                 DivergenceWarning,
@@ -126,6 +132,9 @@ def verify_same_parameters(
     all_parameters: Sequence[torch.Tensor],
     process_set: ProcessSet,
     steps: int,
+    *,
+    groups: Iterable[Sequence[str]] = (),
+    call: str = "DistributedOptimizer",
 ) -> ReplicaCheck:
     """Raises ``MismatchError`` on every rank unless all have the same parameters. Collective.
 
@@ -133,27 +142,36 @@ def verify_same_parameters(
     shape, so values are compared too: if ``parameters`` or ``all_parameters`` (those of all
     optimizers) hold the same set of values on all ranks, as after a broadcast, each value must have
     the same name everywhere. Parameters with identical values, such as zero biases, can only be
-    distinguished by name.
+    distinguished by name. ``groups`` has the names of each group's members, which must match too.
+    ``call`` has created the optimizer, and selects the wording of the messages.
 
     Returns:
         The check that compares the values from now on, which continues after ``steps`` steps.
     """
     local = sorted((f"{name} {_shape_and_dtype(p)}", id(p)) for name, p in parameters)
     texts = [text for text, _ in local]
-    lists = [texts]
+    group_texts = sorted(f"[{', '.join(names)}]" for names in groups)
+    lists = [texts, group_texts]
     for candidates in ([parameter for _, parameter in parameters], all_parameters):
         fingerprints = _fingerprints(candidates) if len(candidates) <= _MAX_FINGERPRINTS else {}
         lists += [[fingerprints.get(key, "") for _, key in local], sorted(fingerprints.values())]
-    same_shapes, *same = _are_same(op_name, lists, process_set)
+    same_shapes, same_groups, *same = _are_same(op_name, lists, process_set)
+    remedy = f"{_REMEDY}. {_NAMES_REMEDY}" if call == "DistributedOptimizer" else _REMEDY
     if not same_shapes:
         difference = _describe_difference(op_name, texts, process_set)
-        raise MismatchError(f"the ranks' optimizers differ: {difference}. {_REMEDY}")
+        raise MismatchError(f"the ranks' optimizers differ: {difference}. {remedy}")
     if any(values and not order for order, values in zip(same[::2], same[1::2], strict=True)):
         raise MismatchError(
             "the ranks' optimizers have the same parameters in another order, so that gradients of "
-            f"different parameters would be averaged. {_REMEDY}"
+            f"different parameters would be averaged. {remedy}"
         )
-    return ReplicaCheck(f"{op_name}.replicas", process_set, steps)
+    if not same_groups:
+        difference = _describe_difference(op_name, group_texts, process_set)
+        raise MismatchError(
+            f"the ranks' optimizers have different groups: {difference}. Pass the same groups= on "
+            "all ranks, with their members in the same order"
+        )
+    return ReplicaCheck(f"{op_name}.replicas", process_set, steps, call)
 
 
 def _shape_and_dtype(parameter: torch.Tensor) -> str:

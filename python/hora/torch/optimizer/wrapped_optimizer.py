@@ -67,7 +67,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         if not hasattr(optimizer, "param_groups"):
             raise UsageError(
                 f"{type(optimizer).__name__} has no param_groups, so its gradients are unknown. "
-                "If it wraps another optimizer, pass that one to DistributedOptimizer instead"
+                "If it wraps another optimizer, pass that one instead"
             )
         self._inner = optimizer
 

@@ -378,7 +378,6 @@ def test_group_starts_when_its_last_gradient_is_ready(engine, hvd, model):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.cpu_only("GPUs repeat a mismatched group by parameter, which ends in a stall error")
 @pytest.mark.parametrize("overlap", [False, True])
 def test_group_with_different_frozen_members_is_rejected(hvd, overlap):
     parameters = nn.ParameterList(torch.ones(2) for _ in range(2))
@@ -389,6 +388,15 @@ def test_group_with_different_frozen_members_is_rejected(hvd, overlap):
     optimizer.zero_grad()
     sum(parameters).sum().backward()
     with pytest.raises(MismatchError, match="frozen different members of this group"):
+        optimizer.step()
+
+
+@pytest.mark.ranks(2)
+def test_groups_that_differ_between_the_ranks_are_rejected(hvd):
+    a, b, c, d = parameters = nn.ParameterList(torch.ones(2) for _ in range(4))
+    groups = [[a, d], [c, b]] if hvd.rank() else [[a, b], [c, d]]
+    optimizer = wrapped(hvd, parameters, groups=groups, overlap=False)
+    with pytest.raises(MismatchError, match=r"different groups: rank 1 has \[0, 3\], \[2, 1\]"):
         optimizer.step()
 
 

@@ -11,6 +11,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from hora.errors import DivergenceWarning
 from support.training import wrapped_loops
 from support.training.training_loops import COUNT
 from torch import nn
@@ -18,6 +19,7 @@ from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
 pytestmark = [
+    pytest.mark.torch_api,
     pytest.mark.filterwarnings("error::RuntimeWarning", "error::hora.errors.DivergenceWarning"),
 ]
 CPU = pytest.mark.cpu_only("the option needs CPU parameters")
@@ -458,7 +460,8 @@ def test_weight_after_the_pass_raises(hvd):
 
 def test_clipping_an_incomplete_accumulation_warns(hvd):
     run = Run(hvd, {})
-    with pytest.warns(RuntimeWarning, match=r"call optimizer.synchronize\(\) first$"):
+    expected = r"^wrap_optimizer: .* fewer passes than .* call optimizer.synchronize\(\) first$"
+    with pytest.warns(RuntimeWarning, match=expected):
         run.train(run.optimizer(backward_passes_per_step=2))
 
 
@@ -486,6 +489,49 @@ def test_options_that_break_the_rule_are_rejected_with_the_reason(hvd, servers):
         hvd.wrap_optimizer(sgd(model), model.named_parameters())
     with pytest.raises(hvd.UsageError, match="only an average"):
         hvd.wrap_optimizer(sgd(model), model).op = hvd.Sum
+
+
+def test_misspelled_option_names_the_call_and_the_option(hvd):
+    with pytest.raises(TypeError, match=r"^wrap_optimizer\(\) .* Did you mean 'overlap'"):
+        Run(hvd, {"overlaps": True}).optimizer()
+
+
+@SEVERAL
+def test_divergence_warning_names_the_call(hvd):
+    run = Run(hvd, {})
+    optimizer = run.optimizer()
+    run.model[0].bias.data += hvd.rank()
+    with pytest.warns(DivergenceWarning, match="^wrap_optimizer: the ranks train different"):
+        run.train(optimizer)
+
+
+@SEVERAL
+def test_different_optimizers_get_no_advice_that_the_call_rejects(hvd):
+    run = Run(hvd, {"overlap": False})
+    optimizer = run.optimizer(run.model[hvd.rank() % 2])
+    with pytest.raises(hvd.MismatchError, match="optimizers differ") as error:
+        optimizer.step()
+    assert "named_parameters" not in str(error.value)
+
+
+@SEVERAL
+def test_step_that_one_rank_skips_names_the_gradient_norm(hvd):
+    run = Run(hvd, {})
+    optimizer = run.optimizer()
+    run.loss(0).backward()
+    with pytest.raises(hvd.UsageError, match=r"NaN loss.* decide by the gradient norm"):
+        run.train(optimizer) if hvd.rank() == 1 else optimizer.step()
+
+
+@pytest.mark.cpu_only("reading GPU gradients would make the host wait")
+def test_step_averages_a_write_that_no_version_counter_shows(hvd):
+    def loop(run):
+        optimizer = run.optimizer()
+        run.loss(0).backward()
+        run.model[1].weight.grad.data[2, 1] += run.loss(1).item()
+        optimizer.step()
+
+    compare(hvd, loop)
 
 
 @SEVERAL

@@ -54,7 +54,7 @@ class ExtraGradients:
 
     def are_present(self) -> bool:
         """Returns whether this rank has any such gradient."""
-        return bool(self._additions or self._without_optimizer())
+        return bool(self._additions or (self.other_parameters and self._without_optimizer()))
 
     def reduce(self, reducer: GradientReducer, process_set: ProcessSet) -> None:
         """Averages the gradients that any rank has. Collective; follows the reducer's reduction."""

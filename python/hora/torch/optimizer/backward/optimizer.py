@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -19,13 +18,12 @@ from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
-from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.partial_step import eager
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.strategy import Strategy
 from hora.torch.optimizer.wrapped_optimizer import signature_of
+from hora.torch_patches.dynamo import never_compile
 
 
 @dataclass(slots=True)
@@ -33,7 +31,6 @@ class _Progress:
     """The backward passes of the current step."""
 
     count: int = 0  # those outside no_sync(), since the last step() or zero_grad()
-    has_stepped: bool = False  # the script has ever called this wrapper's step() or the like
     is_local: bool = False  # inside no_sync()
     is_weight_late: bool = False  # the weight has changed since the gradients were reduced
 
@@ -50,6 +47,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     A later pass may add to the result, because averaging equal values again does not change them.
     """
 
+    _public_call = "wrap_optimizer"
     _progress: _Progress
     _extra: ExtraGradients
     _has_missed_pass: bool  # this rank had no data, and got the last result only in step()
@@ -87,10 +85,6 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         super()._build(names, settings, strategy, prefix)
         backward_passes.observe(self)
 
-    def _require_use(self, optimizer: torch.optim.Optimizer) -> None:
-        """Makes the wrapped ``optimizer`` reject steps if the script drops this one unused."""
-        weakref.finalize(self, _on_drop, weakref.ref(optimizer), self._progress).atexit = False
-
     # --- the backward pass -----------------------------------------------------------------------
 
     def _before_pass(self) -> None:
@@ -100,7 +94,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
             self._reducer.register_hooks()  # for parameters that were lazy or frozen until now
             self._reducer.undo_discarded_reductions()
 
-    @eager
+    @never_compile
     def _filter_hook(
         self, index: int, hook: Callable[[torch.Tensor], None], parameter: torch.Tensor
     ) -> None:
@@ -144,12 +138,12 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     def _waiting(self) -> AbstractContextManager[None]:
         return self._timing() if stopwatch.is_running else nullcontext()
 
-    @eager
+    @never_compile
     def _finish_reduction(self, place: Place = Place.READ, *, for_step: bool = False) -> None:
         if not self._is_member:
             super()._finish_reduction(place, for_step=for_step)
             return
-        self._progress.has_stepped = True
+        self._step_guard.mark_used()
         rounds.reduce_in_call(self, place, for_step)
         if place >= Place.SCALER:  # the gradients are being applied
             self._progress.count = 0
@@ -172,7 +166,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
 
     # --- the script's calls ----------------------------------------------------------------------
 
-    @eager
+    @never_compile
     @signature_of(torch.optim.Optimizer.zero_grad)
     def zero_grad(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the wrapped optimizer's ``zero_grad``, and restarts the count of passes."""
@@ -241,22 +235,6 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
         self._extra.other_parameters = state["others"]
-
-
-def _on_drop(reference: weakref.ref[torch.optim.Optimizer], progress: _Progress) -> None:
-    optimizer = reference()
-    if optimizer is None or progress.has_stepped:
-        return
-    if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # its class may skip PyTorch's constructor
-        optimizer.register_step_pre_hook(_reject_local_step)
-
-
-def _reject_local_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    if GradientReducer.hooked_parameters().isdisjoint(parameters_of(optimizer)):
-        raise UsageError(
-            "step(): the script has discarded the result of wrap_optimizer, so each rank would "
-            "train its own model. Write optimizer = hvd.wrap_optimizer(optimizer, model)"
-        )
 
 
 def _is_dense_value(gradient: torch.Tensor | None) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from enum import IntFlag, auto
 from struct import Struct
 from typing import Protocol
 from zlib import crc32
@@ -54,26 +53,28 @@ class Member(Protocol):
     def _waiting(self) -> AbstractContextManager[None]: ...
 
 
-class _Flag(IntFlag):
-    IN_PASS = auto()  # the rank has ended a backward pass
-    PAST_PASSES = auto()  # it is in step() or a similar call, with a weight other than 0
-    HAS_EXTRA = auto()  # it has ExtraGradients
-    HAS_SEVERAL = auto()  # it has several optimizers
-    DIFFERENT = auto()  # only in a result: the ranks propose different optimizers
+class _Flag:
+    """The bits of a vote. They are plain integers, because the operators of IntFlag are slow."""
+
+    IN_PASS = 1 << 0  # the rank has ended a backward pass
+    PAST_PASSES = 1 << 1  # it is in step() or a similar call, with a weight other than 0
+    HAS_EXTRA = 1 << 2  # it has ExtraGradients
+    HAS_SEVERAL = 1 << 3  # it has several optimizers
+    DIFFERENT = 1 << 4  # only in a result: the ranks propose different optimizers
 
 
 class _Vote:
     """A vote in flight."""
 
-    def __init__(self, set_id: int, flags: _Flag, numbers: Sequence[int]) -> None:
+    def __init__(self, set_id: int, flags: int, numbers: Sequence[int]) -> None:
         checksum = crc32(repr(numbers).encode())
         options = Options(ALLREDUCE, process_set=set_id, priority=GRADIENT_PRIORITY)
         own = _FORMAT.pack(flags, checksum, checksum ^ 0xFFFFFFFF)
         self._operation = _core.Vote(_NAME, own, options)
 
-    def wait(self) -> _Flag:
+    def wait(self) -> int:
         flags, ones, zeros = _FORMAT.unpack(self._operation.wait())
-        return _Flag(flags | (_Flag.DIFFERENT if ones & zeros else 0))
+        return int(flags) | (_Flag.DIFFERENT if ones & zeros else 0)
 
 
 class _Rounds:
@@ -87,41 +88,42 @@ class _Rounds:
         """Runs a round; ``place`` is None after a pass. Returns whether any rank has ended one."""
         caller = proposed[0]
         required = list(map(register, proposed))
-        numbers = sorted(
-            {*required, *(self._with_earlier_passes(proposed) if place is None else ())}
-        )
         own = self._flags(proposed, place)
-        selected = [self.members[number] for number in numbers]
+        numbers, selected = required, proposed
+        if place is None and own & _Flag.HAS_SEVERAL:
+            numbers = sorted({*required, *self._with_earlier_passes(proposed)})
+            selected = [self.members[number] for number in numbers]
         try:
             vote = _Vote(caller._set_id, own, numbers)
             # A single optimizer needs no selection, so its own vote is sent together with this one.
             if self.single_in != reset_count():
                 with caller._waiting():
                     combined = vote.wait()
-                if _Flag.DIFFERENT in combined:
+                if combined & _Flag.DIFFERENT:
                     selected = self._select(
                         numbers if place is None else [], required, caller.process_set
                     )
             error = _reduce_each(selected, caller, place or Place.READ, for_step)
             combined = vote.wait()
-            self.single_in = None if _Flag.HAS_SEVERAL in combined else reset_count()
-            for member in selected if _Flag.HAS_EXTRA in combined else ():
+            self.single_in = None if combined & _Flag.HAS_SEVERAL else reset_count()
+            for member in selected if combined & _Flag.HAS_EXTRA else ():
                 member._extra.reduce(member._reducer, member.process_set)
         except HoraError as failure:
             if not isinstance(failure, UsageError):  # the reductions in flight have failed too
                 for member in proposed:
                     member._reducer.discard()
             raise
-        if _Flag.IN_PASS in combined and _Flag.PAST_PASSES in combined:
+        has_pass = bool(combined & _Flag.IN_PASS)
+        if has_pass and combined & _Flag.PAST_PASSES:
             raise _unmatched_pass_error(own, caller.process_set)
         if error is not None:
             raise error
         for member in selected:
-            member._has_missed_pass = place is not None and _Flag.IN_PASS in combined
-        return _Flag.IN_PASS in combined
+            member._has_missed_pass = place is not None and has_pass
+        return has_pass
 
-    def _flags(self, proposed: list[Member], place: Place | None) -> _Flag:
-        flags = _Flag.HAS_SEVERAL if len(self.members) > 1 else _Flag(0)
+    def _flags(self, proposed: list[Member], place: Place | None) -> int:
+        flags = _Flag.HAS_SEVERAL if len(self.members) > 1 else 0
         if place is not None:
             return flags if proposed[0]._reducer.weight == 0 else flags | _Flag.PAST_PASSES
         if any(member._extra.are_present() for member in proposed):
@@ -215,9 +217,9 @@ def _reduce_each(
     return next(iter(errors), None)
 
 
-def _unmatched_pass_error(own: _Flag, process_set: ProcessSet) -> UsageError:
-    ahead = _ranks_where(_Flag.IN_PASS in own, process_set)
-    behind = _ranks_where(_Flag.PAST_PASSES in own, process_set)
+def _unmatched_pass_error(own: int, process_set: ProcessSet) -> UsageError:
+    ahead = _ranks_where(bool(own & _Flag.IN_PASS), process_set)
+    behind = _ranks_where(bool(own & _Flag.PAST_PASSES), process_set)
     return UsageError(
         f"backward(): this step has more backward passes on {ahead} than on {behind}, including "
         f"those that have raised an exception. {BACKWARD_PASS_REMEDY}"

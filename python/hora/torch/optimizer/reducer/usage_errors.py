@@ -17,7 +17,7 @@ SHARED_CAUSE = (
     "with two parameter groups, or call this optimizer's zero_grad() last before the backward pass"
 )
 DDP_CAUSE = "the model is in DistributedDataParallel, which also reduces gradients. Use only one"
-_WITHOUT_OVERLAP = "Or pass overlap=False to DistributedOptimizer, which permits any change"
+_WITHOUT_OVERLAP = "Or pass overlap=False when you wrap the optimizer, which permits any change"
 
 
 def further_pass_error(name: str, passes: int, *, has_listener: bool) -> UsageError:

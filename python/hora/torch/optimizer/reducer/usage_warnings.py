@@ -13,6 +13,10 @@ from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE, is_in_ddp
 
 _CHANGED = "gradients were changed after backward() and before their reduction"
 _CLIPPED = f"{_CHANGED}. To clip them as one process would, call optimizer.synchronize() first"
+_LOCAL_SUMS = (
+    "backward() leaves local gradients inside no_sync(), and in a step with fewer passes than "
+    "backward_passes_per_step, such as the last step of an epoch. These "
+)
 _ALTERNATIVE = ", or use hvd.wrap_optimizer(optimizer, model), which reduces them in backward()"
 _SUMMED_TWICE = (
     "a backward pass was added to gradients that were already reduced, so they are reduced twice, "
@@ -30,6 +34,7 @@ class UsageWarnings:
     def __init__(self, parameters: TrackedParameters, is_average: bool) -> None:
         self._parameters = parameters
         self._is_average = is_average
+        self._ends_with_pass = parameters.settings.ends_with_pass
         self._messages: list[str] = []
         self._has_reported_change = False
         self._summed: weakref.ref[torch.Tensor] | None = None  # a result that must not grow
@@ -42,7 +47,7 @@ class UsageWarnings:
         if modified is not None and not are_all_cleared(s.parameter.grad for s in states):
             self._has_reported_change = True
             is_ddp = is_in_ddp(states[modified].parameter)
-            clipped = _CLIPPED + ("" if self._parameters.settings.ends_with_pass else _ALTERNATIVE)
+            clipped = _LOCAL_SUMS + _CLIPPED if self._ends_with_pass else _CLIPPED + _ALTERNATIVE
             self._messages.append(f"{_CHANGED}: {DDP_CAUSE}" if is_ddp else clipped)
         summed = None if self._summed is None else self._summed()
         if summed is not None and any(summed is state.parameter.grad for state in states):
@@ -54,8 +59,8 @@ class UsageWarnings:
             gradients = (state.parameter.grad for state in self._parameters.states)
             self._summed = next((weakref.ref(x) for x in gradients if x is not None), None)
         while self._messages:
-            message = f"DistributedOptimizer: {self._messages.pop(0)}"
-            warn(message, RuntimeWarning)
+            call = "wrap_optimizer" if self._ends_with_pass else "DistributedOptimizer"
+            warn(f"{call}: {self._messages.pop(0)}", RuntimeWarning)
 
     def forget_result(self) -> None:
         """Records that the reduced gradients were applied or cleared."""
