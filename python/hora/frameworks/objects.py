@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from hora import _core, runtime
@@ -68,7 +70,21 @@ def allgather_serialized(
     if failed:
         raise UsageError(f"cannot serialize the object of {', '.join(failed)}")
     rank_index, _ = rank_in_set(process_set)
-    return [obj if index == rank_index else unpack(part[1:]) for index, part in enumerate(parts)]
+    with paused_gc():
+        return [obj if i == rank_index else unpack(part[1:]) for i, part in enumerate(parts)]
+
+
+@contextmanager
+def paused_gc() -> Iterator[None]:
+    """Pauses the garbage collector, which takes most of the time of unpickling many containers."""
+    if not gc.isenabled():
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
 
 
 def broadcast_bytes(

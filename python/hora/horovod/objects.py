@@ -33,7 +33,8 @@ def _copy(obj: Any) -> Any:
     definitions: list[Any] = []
     _CopyPickler(stream, definitions).dump(obj)
     stream.seek(0)
-    return _CopyUnpickler(stream, definitions).load()
+    with objects.paused_gc():
+        return _CopyUnpickler(stream, definitions).load()
 
 
 class _Definition:
