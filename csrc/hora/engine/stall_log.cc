@@ -18,7 +18,7 @@ std::string TimeoutAdvice(const Config& config) {
   const Duration abort = config.stall_abort;
   if (abort >= kNever) return "";
   const std::string& advice = config.group.timeout_advice;
-  return fmt::format("The job aborts when an operation has waited {:g} s{}; to wait longer, {}.",
+  return fmt::format("An operation fails when it has waited {:g} s{}; to wait longer, {}.",
                      Seconds(abort),
                      config.group.is_torch_group ? ", or for the timeout of its call" : "",
                      advice.empty() ? "set HORA_STALL_ABORT_SECONDS=0" : advice);

@@ -24,8 +24,13 @@ def is_background_thread() -> bool:
 
 
 def frames_of_main_thread() -> str:
+    """Returns ``frames_of_thread`` for the main thread."""
+    return frames_of_thread(threading.main_thread().ident or 0)
+
+
+def frames_of_thread(ident: int) -> str:
     """Returns one ASCII line per frame, innermost first, in the format of ``faulthandler``."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    frame = sys._current_frames().get(ident)
     frames = itertools.islice(traceback.walk_stack(frame), _MAX_FRAMES) if frame else ()
     return "".join(
         f'  File "{ascii(each.f_code.co_filename)[1:-1]}", line {line} in '

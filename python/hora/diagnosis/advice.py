@@ -6,9 +6,9 @@ from hora._internal.message_text import ranks_text
 from hora.diagnosis.call_site import (
     DATA_LOADER,
     NEW_GROUP,
-    ends_backward_pass,
     is_in_ddp_forward,
     known_call,
+    matches_backward_passes,
     program_frames,
     reads_through_optimizer,
     reduces_gradients,
@@ -32,7 +32,9 @@ OPTIMIZER_READ_REMEDY = (
 )
 BACKWARD_PASS_REMEDY = (
     "With wrap_optimizer, all ranks must make the same backward passes. Put a pass that only some "
-    "ranks make inside optimizer.no_sync(). A rank without data calls set_weight(0) or hvd.join()."
+    "ranks make inside optimizer.no_sync(). A rank without data calls set_weight(0) or "
+    "hvd.join(). To skip a step with a NaN loss, call backward() on all ranks, and then decide by "
+    "the gradient norm, which is the same on all of them."
 )
 _REMEDIES = {
     NEW_GROUP: NEW_GROUP_REMEDY,
@@ -48,7 +50,7 @@ def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cyc
     if is_read or (is_cycle and reads_through_optimizer(late.stack)):
         reader = waiter if is_read else late
         return f"Rank {reader.rank} reads through its optimizer. {OPTIMIZER_READ_REMEDY}"
-    if is_cycle and ends_backward_pass(waiter.stack) != ends_backward_pass(late.stack):
+    if is_cycle and matches_backward_passes(waiter.stack + late.stack):
         return f"{advice} {BACKWARD_PASS_REMEDY}".lstrip()
     is_forward = is_in_ddp_forward(waiter.stack) and not reduces_gradients(late.stack)
     return f"{advice} {DDP_FORWARD_REMEDY}".lstrip() if is_forward and is_cycle else advice

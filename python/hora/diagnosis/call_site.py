@@ -5,12 +5,16 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Sequence
+from contextvars import ContextVar
 from typing import NamedTuple
 
 from hora._internal.stack_trace import is_library
 
 DATA_LOADER = "DataLoader"
 NEW_GROUP = "new_group"
+
+# True while a thread waits for gradients. No stack shows that in the callback of a compiled graph.
+waits_for_gradients = ContextVar("waits_for_gradients", default=False)
 
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 _GRADIENT_REDUCTION = re.compile(
@@ -22,7 +26,7 @@ _OPTIMIZER_READ = re.compile(
     r'/hora/torch/optimizer/distributed_optimizer\.py", line \d+ in _reduce_for_reader$',
     re.MULTILINE,
 )
-_PASS_REDUCTION = re.compile(r'/hora/torch/optimizer/backward/passes\.py", line \d+ in _end\b')
+_PASS_MATCHING = re.compile(r"/hora/torch/optimizer/backward/rounds\.py")
 # The calls that users know by name. The patterns match "file:function".
 _KNOWN_CALLS = {
     DATA_LOADER: re.compile(r"/torch/utils/data/dataloader\.py:"),
@@ -115,9 +119,9 @@ def reads_through_optimizer(stack: str) -> bool:
     return _OPTIMIZER_READ.search(stack) is not None
 
 
-def ends_backward_pass(stack: str) -> bool:
-    """Returns whether the stack is in the reduction with which ``wrap_optimizer`` ends a pass."""
-    return _PASS_REDUCTION.search(stack) is not None
+def matches_backward_passes(stack: str) -> bool:
+    """Returns whether the stack is in a reduction of ``wrap_optimizer``, after a pass or later."""
+    return _PASS_MATCHING.search(stack) is not None
 
 
 def is_in_ddp_forward(stack: str) -> bool:

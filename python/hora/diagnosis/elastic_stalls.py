@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 ARRIVAL = "hora.elastic.stages.current"  # the first collective of an elastic call
-_ABORT = "The job aborts"  # starts the engine's advice; see csrc/hora/engine/stall_log.cc
-_REGROUP = "The ranks form a new group"
 
 
 class ElasticStalls:
@@ -35,14 +33,18 @@ class ElasticStalls:
 
     def adapt_advice(self, advice: str) -> str:
         """Returns the engine's advice about the timeout, with its effect in the retry loop."""
-        return advice.replace(_ABORT, _REGROUP) if self.is_retrying else advice
+        if advice and self.is_retrying:
+            return f"{advice} After a timeout, the ranks form a new group."
+        return advice
 
     def describe_admission(self, missing: str) -> str:
         """Returns the note for a wait for the ranks ``missing``, as in "rank 1"."""
         return (
             f"waiting for {missing} to reach hvd.elastic.run. A replacement or an added rank first "
             "runs the script's setup code; to shorten this pause, move slow steps before "
-            "hvd.init()."
+            "hvd.init(). If that code waits for a reset callback, for example through a file, "
+            "move the wait into the training function, or call hvd.barrier() before the wait and "
+            "at the start of the callback."
         )
 
     def describe_deadlock(self) -> str:

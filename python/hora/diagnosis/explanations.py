@@ -8,8 +8,8 @@ others fetch only their part, so the total work is linear in the number of ranks
 from __future__ import annotations
 
 import json
-import re
 import secrets
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from hora import _core
 from hora._internal.message_text import escape
-from hora._internal.stack_trace import frames_of_main_thread
+from hora._internal.stack_trace import frames_of_main_thread, frames_of_thread
 from hora.diagnosis.advice import (
     BACKWARD_PASS_REMEDY,
     DDP_FORWARD_REMEDY,
@@ -25,10 +25,11 @@ from hora.diagnosis.advice import (
     uneven_batches,
 )
 from hora.diagnosis.call_site import (
-    ends_backward_pass,
     is_in_ddp_forward,
+    matches_backward_passes,
     reads_through_optimizer,
     reduces_gradients,
+    waits_for_gradients,
 )
 from hora.diagnosis.collect import collect_reports
 from hora.diagnosis.elastic_stalls import elastic_stalls
@@ -44,7 +45,6 @@ _EXPLANATION_TTL_S = _COLLECTION_TTL_S + _TIMEOUT_S
 _WARNING_TTL_S = 30 * 86400.0
 _RANKS_PER_VALUE = 16
 _MAX_RANKS_WITHOUT_ARBITER = 32
-_CALL_NUMBER = re.compile(r"\w #\d+")  # occurs in every error of a torch.distributed collective
 
 # Stores a value unless the key has one, and returns the key's value. None: no answer.
 _SetDefault = Callable[[str, str, float], str | None]
@@ -103,14 +103,16 @@ def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> s
     return escape(f"{message} {advice}".rstrip())
 
 
-def explain_failure(message: str, is_mismatch: bool) -> str:
-    """Adds advice if a peer has shut down, or has made another call, during a reduction."""
-    is_torch = _CALL_NUMBER.search(message) is not None
+def explain_failure(message: str, is_mismatch: bool, is_torch: bool) -> str:
+    """Adds advice if a peer has shut down, or has made another call, during a reduction.
+
+    ``is_torch`` says whether the failed operation is a collective of ``torch.distributed``.
+    """
     if is_mismatch and not is_torch:  # the ranks have submitted the same name
         return message
-    stack = frames_of_main_thread()
+    stack = frames_of_thread(threading.get_ident()) + frames_of_main_thread()
     is_forward = is_in_ddp_forward(stack)
-    if not (is_forward or reduces_gradients(stack)) and (is_mismatch or "gradients" not in message):
+    if not (is_forward or reduces_gradients(stack) or waits_for_gradients.get()):
         return message
     advice = f"If the rank that shut down has finished its loop, {uneven_batches(is_torch)}"
     if is_mismatch:  # the place of the other call is unknown
@@ -121,7 +123,7 @@ def explain_failure(message: str, is_mismatch: bool) -> str:
         )
     if is_forward:
         advice += f" {DDP_FORWARD_REMEDY}"
-    if ends_backward_pass(stack):
+    if matches_backward_passes(stack):
         advice += f" {BACKWARD_PASS_REMEDY}"
     if reads_through_optimizer(stack):
         advice += f" {OPTIMIZER_READ_REMEDY}"

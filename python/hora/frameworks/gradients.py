@@ -12,6 +12,7 @@ from typing import Any
 from hora._internal.script_warnings import warn
 from hora.compression import Compression
 from hora.core.ops import Average, ReduceOp
+from hora.diagnosis.call_site import waits_for_gradients
 from hora.errors import ErrorReason, MismatchError, UsageError
 from hora.frameworks.replica_check import ArrayReplicaCheck
 from hora.process_sets import ProcessSet, global_process_set
@@ -186,7 +187,7 @@ class GradientListReducer:
                 operand, contexts[index] = compressor.compress(operand)
             operands.append(operand)
         missing = [path_of(variable) for gradient, variable in pairs if gradient is None]
-        explain = functools.partial(_explaining_missing_gradients, missing)
+        explain = functools.partial(_explaining_errors, missing)
         variables = [variable for _, variable in pairs]
         reduced = self._allreduce([*operands, *flags.values()], self._name, explain, variables)
 
@@ -239,7 +240,8 @@ class GradientListReducer:
 
 
 @contextlib.contextmanager
-def _explaining_missing_gradients(missing: Sequence[str]) -> Iterator[None]:
+def _explaining_errors(missing: Sequence[str]) -> Iterator[None]:
+    token = waits_for_gradients.set(True)
     try:
         yield
     except MismatchError as error:
@@ -251,6 +253,8 @@ def _explaining_missing_gradients(missing: Sequence[str]) -> Iterator[None]:
                 f"tape.gradient, or replace None with zeros.{own}",
             )
         raise
+    finally:
+        waits_for_gradients.reset(token)
 
 
 def check_groups(groups: Any, num_groups: int) -> None:

@@ -52,7 +52,7 @@ Footprint FootprintOf(const CallPlan& plan) {
 
 [[noreturn]] void RaiseFailure(const Status status) {
   if (status.code() == StatusCode::kStalled) FlightRecorder::Instance().DumpAfterTimeout();
-  Raise(status);
+  Raise(status, /*is_c10d_collective=*/true);
 }
 
 }  // namespace
@@ -146,7 +146,7 @@ void CollectiveQueue::Wait(std::uint64_t number, std::optional<double> timeout_s
 void CollectiveQueue::RaiseLateFailure() {
   if (late_failures_.empty()) return;
   const Status status = std::exchange(late_failures_, {}).begin()->second;
-  Raise(Error(status, "{} That call had already returned on this rank.", status.message()));
+  RaiseFailure(Error(status, "{} That call had already returned on this rank.", status.message()));
 }
 
 bool CollectiveQueue::Advance(std::uint64_t number, TimePoint deadline) {

@@ -16,8 +16,8 @@ namespace hora::bindings {
 Status CheckPythonSignals(pybind11::handle check);
 
 // Throws the pending Python exception, or else the hora.errors exception for the status code.
-// Requires the GIL.
-[[noreturn]] void Raise(const Status& status);
+// Requires the GIL. The error of a torch.distributed collective gets the advice for that API.
+[[noreturn]] void Raise(const Status& status, bool is_c10d_collective = false);
 
 inline void RaiseIfError(const Status& status) {
   if (!status.ok()) [[unlikely]]

@@ -87,14 +87,15 @@ void LogExplainedStall(StallWarning warning) {
   }
 }
 
-std::string ExplainedMessage(const Status& status) {
+std::string ExplainedMessage(const Status& status, bool is_c10d_collective) {
   const std::string& message = status.message();
   switch (status.code()) {
     case StatusCode::kStalled:
       return Explain("explain_timeout", message, message);
     case StatusCode::kShutDown:
     case StatusCode::kMismatch:
-      return Explain("explain_failure", message, message, status.code() == StatusCode::kMismatch);
+      return Explain("explain_failure", message, message, status.code() == StatusCode::kMismatch,
+                     is_c10d_collective);
     default:
       return message;
   }

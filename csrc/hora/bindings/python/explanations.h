@@ -15,6 +15,6 @@ void LogExplainedStall(StallWarning warning);
 
 // Returns the message of `status`, with an explanation if one applies. Requires the GIL, which it
 // releases for up to about two seconds after a timeout.
-std::string ExplainedMessage(const Status& status);
+std::string ExplainedMessage(const Status& status, bool is_c10d_collective = false);
 
 }  // namespace hora::bindings

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from hora.diagnosis import explanations
+from hora.frameworks.gradients import _explaining_errors
 from test_wait_graph import group, job, recv
 
 pytestmark = pytest.mark.torch_independent
@@ -103,3 +104,11 @@ def test_a_timeout_is_raised_promptly_if_the_collector_has_died(pipeline: Job) -
     pipeline.values[0, "collection "] = "token of another rank"
     assert pipeline.timeout_of(1) == "timed out"
     assert pipeline.now < 2.1
+
+
+def test_advice_after_a_shutdown_does_not_depend_on_the_name_of_the_operation() -> None:
+    message = "allreduce 'gradients #1': rank 1 has shut down"
+    with _explaining_errors([]):
+        for is_torch, join in [(False, "hvd.join()"), (True, "DDP's join()")]:
+            assert join in explanations.explain_failure(message, False, is_torch)
+    assert explanations.explain_failure(message, False, False) == message

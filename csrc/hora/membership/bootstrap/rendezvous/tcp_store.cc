@@ -59,6 +59,10 @@ struct Entry {
 // record to the session's log. Rank 0 reads that log, and appends its reply to the main log. So it
 // never sees the record of a process that died before the session, and no rank accepts an old
 // reply.
+//
+// python/hora/membership/rendezvous/torch_store.py solves the same problem with *rounds*, because
+// a torch.distributed group must use the Store object that PyTorch passes, which may be of any
+// class. This class has only an address, and also works without Python and PyTorch.
 class TcpStore final : public BootstrapStore {
  public:
   TcpStore(const Environment& environment, std::string host, int port, Duration timeout)
@@ -205,8 +209,8 @@ class TcpStore final : public BootstrapStore {
       const Status& cause = socket.error();
       deadline_ = RunningDeadline(deadline_.time());  // a slow attempt is not a stop of the process
       const Duration waited = timeout_ - (deadline_.time() - Now());
-      const bool is_final = has_agent_ && waited >= kAgentTimeout &&
-                            cause.message().find("refused") != std::string::npos;
+      const bool is_refused = cause.code() == StatusCode::kPeerFailed;  // see DialError
+      const bool is_final = has_agent_ && waited >= kAgentTimeout && is_refused;
       if (deadline_.HasPassed() || is_final) {
         return Error(StatusCode::kTimeout, "cannot connect ({}); is {} running there?",
                      cause.message(), owner);
