@@ -10,6 +10,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/service_thread.h"
+#include "hora/engine/batch_scheduling.h"
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/lanes/validate_submission.h"
 #include "hora/engine/process_set_factory.h"
@@ -34,6 +35,10 @@ constexpr BatchingDelay BatchingDelayFor(bool spare_cores, const Transport* tran
 
 // The polling interval for conditions that wake no thread.
 constexpr Duration kPollInterval = std::chrono::milliseconds(10);
+
+bool HasSelectedGpu(const ProcessSetOptions& options) {
+  return options.resources.device != nullptr && options.resources.device->index().has_value();
+}
 
 WaitPolicy PolicyOf(const ProcessSetOptions& options) {
   WaitPolicy policy = WaitPolicy::For(options.resources.ranks_sharing_cores, UsableCores());
@@ -313,6 +318,10 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
   const auto should_stop = [&] { return bulk_.waiters().load() != 0; };
   bool runs = false;
   while (!stop.stop_requested()) {
+    // Without a spare core, this thread would otherwise preempt the backward pass for each
+    // gradient, and evict its data from the cache. A GPU must not wait for the end of a time slice.
+    const BatchSchedulingScope batch(!has_spare_cores_ && transport_ != nullptr &&
+                                     !HasSelectedGpu(options_));
     // Leave the work to a waiting thread if one is polling.
     const TimePoint tick = loop_.next_tick();
     const bool has_collected = runs && transport_ != nullptr;  // during the last batch

@@ -23,7 +23,7 @@ std::uint64_t CountChunks(const CallPart& part, const RankTree& tree) {
   const bool is_whole =
       part.kind == CallPart::Kind::kAllreduce || part.kind == CallPart::Kind::kBroadcast;
   const bool is_chain = part.method == BroadcastMethod::kChain;
-  if (is_chain || (is_whole && tree.hosts() == 2)) {
+  if (is_chain || (is_whole && tree.hosts() == 2 && !part.is_halved)) {
     slices = static_cast<std::uint64_t>(tree.size() / tree.hosts());
   }
   if (is_chain && tree.hosts() > 2) {
@@ -128,6 +128,8 @@ CallPart CallPlanner::MakePart(CallPart::Kind kind, const CollectiveCall& call,
       part.shape = RankTree::Shape::kWide;
     }
   }
+  part.is_halved = kind == CallPart::Kind::kAllreduce && bytes >= kHalvedAllreduceBytes &&
+                   PlansFor(call, part).tree().hosts() == 2;
   if (bytes > kMinChunkMessageBytes) part.chunks = CountChunks(part, PlansFor(call, part).tree());
   return part;
 }
@@ -253,6 +255,7 @@ void CallPlanner::ScheduleBuffer(const ScheduleContext& context, Plans& plans, c
       part.bytes * static_cast<std::uint64_t>(layout_.size()) <= kGatheredOperandsBytes) {
     return ScheduleGatheredAllreduce(context, TreePlans().RoutesToAll(), input, output);
   }
+  if (part.is_halved) return ScheduleAllreduce(context, plans.ReduceScatter(), input, output);
   ScheduleAllreduce(context, is_small ? plans.WholeExchange() : plans.LargeAllreduce(), input,
                     output);
 }

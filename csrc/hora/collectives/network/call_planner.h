@@ -27,6 +27,9 @@ inline constexpr std::uint64_t kChainBytesPerHost = 1536 * kKiB;
 inline constexpr std::uint64_t kChainChunksPerHop = 64;
 // The root of a broadcast connects to all hosts only up to this number.
 inline constexpr int kMaxScatterHosts = 32;
+// From this size, each of two hosts adds one half of an allreduce. That takes a second step, but
+// halves the sums, and no operand is overwritten before it has arrived.
+inline constexpr std::uint64_t kHalvedAllreduceBytes = 2 * kMiB;
 // Up to this size of all operands together, an exact allreduce gathers them on every rank.
 inline constexpr std::uint64_t kGatheredOperandsBytes = 256 * kKiB;
 // The size of a chunk's messages between hosts. A call uses smaller messages to get
@@ -54,9 +57,13 @@ struct CallPart {
   int root = -1;
   RankTree::Shape shape = RankTree::Shape::kWide;
   BroadcastMethod method = BroadcastMethod::kTree;
+  bool is_halved = false;  // see kHalvedAllreduceBytes
   MemoryRange input;
   MemoryRange output;
   RankSet skipped;  // allgather and reducescatter: the blocks that other parts transfer
+
+  // Returns the bytes of one chunk that count against the runner's window.
+  std::uint64_t window_bytes() const { return bytes / chunks / (is_halved ? 2 : 1); }
 };
 
 // Owns the trees and the plans of one rank, and computes each on first use. Every choice depends

@@ -36,8 +36,18 @@ std::size_t ChunkSchedule::Add(Kind kind, int peer, std::size_t stage, ByteStrea
   return transfers_.size() - 1;
 }
 
-void ChunkSchedule::Send(int peer, ByteStream bytes, bool forwards) {
-  transfers_[Add(Kind::kSend, peer, stages_.size(), std::move(bytes))].forwards = forwards;
+void ChunkSchedule::Send(int peer, ByteStream bytes) {
+  Add(Kind::kSend, peer, stages_.size(), std::move(bytes));
+}
+
+// Scratch memory is not borrowed, because the next chunk reuses it.
+void ChunkSchedule::SendStable(int peer, MemoryRange range, bool forwards) {
+  constexpr std::size_t kMaxCopiedBytes = 64 * kKiB;  // such a copy costs less than Cancel
+  Send(peer, range.ToStream());
+  Transfer& transfer = transfers_.back();
+  transfer.forwards = forwards;
+  transfer.is_borrowed = !range.is_scratch() && range.size() > kMaxCopiedBytes;
+  needs_cancel_ |= transfer.is_borrowed;
 }
 
 void ChunkSchedule::SendInStage(std::size_t stage, int peer, ByteStream bytes) {
@@ -60,7 +70,7 @@ std::size_t ChunkSchedule::ReceiveBlock(int peer, ByteStream into) {
 
 void ChunkSchedule::Abandon(std::size_t transfer) {
   if (std::exchange(transfers_[transfer].phase, Phase::kDone) != Phase::kDone) --incomplete_;
-  abandoned_ = true;
+  needs_cancel_ = true;
 }
 
 void ChunkSchedule::RecordMismatch(int peer, std::uint64_t bytes) {
@@ -100,8 +110,10 @@ void ChunkSchedule::Post(bool sends) {
     tag.step += transfer.stage;
     const int peer = address_.peers->Of(transfer.peer);
     const std::uint64_t id = address_.first_id + index;
-    if (sends) {
-      ++posted_sends_;
+    if (sends) ++posted_sends_;
+    if (transfer.is_borrowed) {
+      address_.endpoint->SendBorrowed(peer, tag, std::move(transfer.bytes), id);
+    } else if (sends) {
       address_.endpoint->Send(peer, tag, std::move(transfer.bytes), id);
     } else if (transfer.kind == Kind::kReceiveAnySize) {
       address_.endpoint->ReceiveAnySize(peer, tag, id);
@@ -165,7 +177,8 @@ void ChunkSchedule::Run(const Reduction& reduction) {
       bytes = std::min(bytes, from.size());
     }
     std::byte* const destination = to.data();
-    hora::Reduce(reduction.spec, sources_, {&destination, 1}, bytes / SizeOf(reduction.spec.dtype));
+    hora::Reduce(reduction.spec, sources_, {&destination, 1}, bytes / SizeOf(reduction.spec.dtype),
+                 FullClockCpuLevel());
     offset += bytes;
   }
 }
@@ -181,7 +194,7 @@ void ChunkSchedule::Clear() {
   open_ = {};
   scratch_bytes_ = stage_ = next_reduction_ = incomplete_ = posted_sends_ = 0;
   mismatch_ = {};
-  abandoned_ = false;
+  needs_cancel_ = false;
 }
 
 void ChunkSchedule::AddAwaitedRanks(RankSet& ranks) const {

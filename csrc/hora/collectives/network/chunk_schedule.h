@@ -18,7 +18,8 @@
 
 namespace hora {
 
-// A range of a ByteStream or of contiguous memory. A value type that owns neither.
+// A range of a ByteStream over the call's tensors, or of contiguous scratch memory. A value type
+// that owns neither.
 class MemoryRange {
  public:
   MemoryRange() = default;
@@ -26,6 +27,7 @@ class MemoryRange {
   MemoryRange(std::byte* data, std::size_t size) : data_(data), size_(size) {}
 
   std::size_t size() const { return size_; }
+  bool is_scratch() const { return stream_ == nullptr; }
   MemoryRange Sub(std::size_t offset, std::size_t size) const {
     MemoryRange part = *this;
     part.offset_ += offset;
@@ -78,8 +80,10 @@ class ChunkSchedule {
 
   // These methods add to the last stage, which EndStage closes.
   MemoryRange Allocate(std::size_t bytes);
-  // A send that `forwards` is posted only after its stage has run.
-  void Send(int peer, ByteStream bytes, bool forwards = false);
+  void Send(int peer, ByteStream bytes);
+  // Sends a range that the call does not overwrite before the message has arrived, so the endpoint
+  // may borrow it. A send that `forwards` is posted only after its stage has run.
+  void SendStable(int peer, MemoryRange range, bool forwards = false);
   void Receive(int peer, ByteStream into);
   // Returns the index of the transfer, for payload().
   std::size_t ReceiveAnySize(int peer);
@@ -113,7 +117,9 @@ class ChunkSchedule {
   int peer_of(std::size_t transfer) const { return transfers_[transfer].peer; }
   void AddAwaitedRanks(RankSet& ranks) const;
   const Mismatch& mismatch() const { return mismatch_; }  // of the lowest peer
-  bool has_abandoned_receives() const { return abandoned_; }
+  // Returns whether the call must end with Endpoint::Cancel, for abandoned receives or borrowed
+  // memory.
+  bool needs_cancel() const { return needs_cancel_; }
   std::size_t scratch_bytes() const { return scratch_bytes_; }
 
  private:
@@ -127,6 +133,7 @@ class ChunkSchedule {
     Phase phase = Phase::kWaiting;
     std::vector<std::byte> payload;
     bool forwards = false;
+    bool is_borrowed = false;
   };
   struct Reduction {
     ReduceSpec spec;
@@ -161,7 +168,7 @@ class ChunkSchedule {
   std::size_t incomplete_ = 0;    // transfers, posted or not
   std::size_t posted_sends_ = 0;  // that are incomplete
   Mismatch mismatch_;
-  bool abandoned_ = false;
+  bool needs_cancel_ = false;
   std::vector<const std::byte*> sources_;  // reused by Run
 };
 

@@ -59,6 +59,7 @@ class CollectiveRunner::State {
     call->parts.clear();
     planner_.Split(call->request, call->parts);
     call->next_part = call->next_chunk = call->started_chunks = 0;
+    call->needs_cancel = false;
     auto next = calls_.end();  // a call that starts again keeps its place
     while (next != calls_.begin() && OperationOf(*std::prev(next)) > OperationOf(*call)) --next;
     calls_.splice(next, spare_calls_, call);
@@ -115,6 +116,7 @@ class CollectiveRunner::State {
     std::uint64_t next_chunk = 0;  // of that part
     std::uint64_t started_chunks = 0;
     std::vector<Slot*> running;
+    bool needs_cancel = false;  // see ChunkSchedule::needs_cancel
 
     bool is_fully_started() const { return next_part == parts.size(); }
   };
@@ -188,7 +190,7 @@ class CollectiveRunner::State {
 
     const CallPart& part = call->parts[call->next_part];
     planner_.Schedule(call->request, part, call->next_chunk, slot.schedule);
-    slot.window_bytes = std::max(part.bytes / part.chunks, slot.schedule.scratch_bytes() / 2);
+    slot.window_bytes = std::max(part.window_bytes(), slot.schedule.scratch_bytes() / 2);
     window_bytes_ += slot.window_bytes;
     if (++call->next_chunk == part.chunks) {
       ++call->next_part;
@@ -227,11 +229,12 @@ class CollectiveRunner::State {
     if (slot.schedule.CanAdvance()) return MarkReady(slot);
     if (!slot.schedule.finished()) return;
     const CallIterator call = slot.call;
-    // Only an alltoall has mismatches and abandoned receives, and it has one chunk.
+    // Only an alltoall has mismatches, and it has one chunk.
     const ChunkSchedule::Mismatch mismatch = slot.schedule.mismatch();
-    if (slot.schedule.has_abandoned_receives()) endpoint_.Cancel(call->request.operation);
+    call->needs_cancel |= slot.schedule.needs_cancel();
     Release(slot);
     if (!call->running.empty() || !call->is_fully_started()) return;
+    if (call->needs_cancel) endpoint_.Cancel(call->request.operation);
     FinishedCall& result = finished.emplace_back();
     result.operation = call->request.operation;
     if (mismatch.peer >= 0) {

@@ -195,7 +195,11 @@ void ReduceSlices(const ScheduleContext& context, const SlicePlan& plan, MemoryR
     if (!PassesThrough(context, level)) {
       for (const SliceLevel::Link& link : level.sends) {
         if (!contributes || !held.IsSent(link.slice)) continue;
-        schedule.Send(link.peer, held[link.slice].ToStream());
+        if (level.replicated) {
+          schedule.Send(link.peer, held[link.slice].ToStream());
+        } else {
+          schedule.SendStable(link.peer, held[link.slice]);
+        }
       }
       std::vector<MemoryRange> operands = ReceiveSliceOperands(context, level, held);
       const std::size_t bytes = held.BytesOf(level.after);
@@ -215,7 +219,7 @@ void GatherSlices(const ScheduleContext& context, const SliceLevel& level,
                   const SlicedMemory& memory, Needs needs) {
   for (const SliceLevel::Link& link : level.receives) {
     if (!needs(link.peer) || !memory.IsSent(link.slice)) continue;
-    context.schedule.Send(link.peer, memory[link.slice].ToStream());
+    context.schedule.SendStable(link.peer, memory[link.slice]);
   }
   for (const SliceLevel::Link& link : level.sends) {
     if (!needs(context.rank) || !memory.IsSent(link.slice)) continue;
@@ -307,7 +311,7 @@ void ScheduleBroadcast(const ScheduleContext& context, const BroadcastPlan& plan
     }
     for (const SliceLevel::Link& link : step.sends) {
       if (!memory.IsSent(link.slice)) continue;
-      schedule.Send(link.peer, memory[link.slice].ToStream(), step.forwards);
+      schedule.SendStable(link.peer, memory[link.slice], step.forwards);
     }
     schedule.EndStage();
   }

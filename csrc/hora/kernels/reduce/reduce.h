@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <span>
 
+#include "hora/kernels/cpu_features.h"
 #include "hora/tensor/dtype.h"
 #include "hora/tensor/reduce_op.h"
 
@@ -34,8 +35,9 @@ struct ReduceSpec {
 
 // Reduces `count` elements of every source and writes the result to every destination. A
 // destination may equal a source, but must not overlap one partially. Any alignment works. Requires
-// IsReducible(dtype, op); Adasum is not supported.
+// IsReducible(dtype, op); Adasum is not supported. The processor must support `level`.
 void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
-            std::span<std::byte* const> destinations, std::size_t count);
+            std::span<std::byte* const> destinations, std::size_t count,
+            CpuLevel level = ActiveCpuLevel());
 
 }  // namespace hora

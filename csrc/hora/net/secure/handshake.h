@@ -19,7 +19,8 @@ namespace hora {
 struct NetworkHello;
 class TlsSession;
 
-inline constexpr std::uint32_t kNetworkVersion = 10;
+// Increase this after a change to a wire format, or to the messages that a collective exchanges.
+inline constexpr std::uint32_t kNetworkVersion = 11;
 // The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 

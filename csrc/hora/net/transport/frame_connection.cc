@@ -171,8 +171,21 @@ void FrameConnection::AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros) 
   Append(ChunkFrame(chunk.message->number, chunk.offset, zeros));
   zeros.ForEachSentSegment(chunk.message->bytes, chunk.offset,
                            [&](auto segment) { chunk_segments_.push_back(segment); });
-  if (!chunk_segments_.empty()) chunk_copy_ = log_.Append(zeros.payload_bytes()).data();
+  const OutgoingMessage& message = *chunk.message;
+  if (message.may_borrow && CanBorrowChunk()) {
+    log_.AppendBorrowed(chunk_segments_.front(), message.context->id, message.tag.operation);
+    chunk_segments_.clear();
+  } else if (!chunk_segments_.empty()) {
+    chunk_copy_ = log_.Append(zeros.payload_bytes()).data();
+  }
   chunk_ = std::move(chunk);
+}
+
+// TLS reads each byte once. The CRC and the kernel would both read it, so a program that changes a
+// tensor during its transfer would cause a checksum error, which blames the network.
+bool FrameConnection::CanBorrowChunk() const {
+  return channel_->security_mode() == SecurityMode::kTls && chunk_segments_.size() == 1 &&
+         chunk_segments_.front().size() >= kMinDirectBytes;
 }
 
 std::optional<OutgoingChunk> FrameConnection::TakeSentChunk() {

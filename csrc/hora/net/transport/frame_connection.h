@@ -52,7 +52,8 @@ class FrameConnection {
   bool is_idle() const { return is_writable() && !has_output() && chunk_.message == nullptr; }
   ReplayLog& out() { return log_; }
   void Append(const TransportFrame& frame) { log_.Append(frame); }
-  // The chunk's memory must stay valid until the next Transfer.
+  // The chunk's memory must stay valid until the next Transfer. If its message allows borrowing, it
+  // must stay valid until ReplayLog::CopyBorrowed.
   void AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros);
   // Returns the last chunk once the kernel has all of it.
   std::optional<OutgoingChunk> TakeSentChunk();
@@ -92,6 +93,7 @@ class FrameConnection {
   };
 
   bool can_write() const;
+  bool CanBorrowChunk() const;
   bool reads_payload() const { return payload_.is_expected() && !awaits_resume_; }
   Result<bool> Write();  // returns false if the socket is full
   void Read();

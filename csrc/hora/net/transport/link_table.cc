@@ -14,7 +14,9 @@ namespace {
 
 // These limit one call of Transfer, and thus the time for which other threads wait for the lock.
 constexpr int kMaxTransferRounds = 8;
-constexpr std::size_t kMaxTransferBytes = 512u << 10;
+// The limit is below one chunk, so that a collective adds each chunk while it is in the cache, and
+// posts its next receives before their messages are read. These would otherwise be copied.
+constexpr std::size_t kMaxTransferBytes = kChunkBytes / 2;
 constexpr int kMaxDrainRounds = 4096;  // a peer that has failed may still be sending
 constexpr Duration kMinHeartbeatPeriod = std::chrono::milliseconds(1);
 
@@ -137,10 +139,7 @@ void LinkTable::Receive(TransportContext& context, int peer, const MessageTag& t
 
 void LinkTable::Cancel(TransportContext& context, std::uint64_t operation) {
   for (PeerLink* const link : links_) {
-    if (link->plane() == context.plane) {
-      link->sender().Cancel(context, operation);
-      link->receiver().Cancel(context, operation);
-    }
+    if (link->plane() == context.plane) link->Cancel(context, operation);
     if (link->has_frames()) Activate(*link);
   }
 }

@@ -21,6 +21,7 @@ struct OutgoingMessage {
   std::uint64_t id = 0;
   MessageTag tag;
   ByteStream bytes;
+  bool may_borrow = false;  // see Endpoint::SendBorrowed
   std::uint64_t number = 0;
   std::size_t assigned = 0;  // bytes that have been handed out as chunks
   std::size_t sent = 0;      // bytes of the chunks that the kernel has taken

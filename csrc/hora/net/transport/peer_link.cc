@@ -36,6 +36,12 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       receiver_(peer, plane, resources.contexts, frames_),
       stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMinStripes, interfaces)) {}
 
+void PeerLink::Cancel(TransportContext& context, std::uint64_t operation) {
+  sender_.Cancel(context, operation);
+  receiver_.Cancel(context, operation);
+  CopyBorrowed(context, operation);
+}
+
 void PeerLink::CloseContext(TransportContext& context) {
   if (std::erase(watchers_, &context) > 0 && watchers_.empty()) {
     frames_.push_back({.kind = FrameKind::kWatch});
@@ -44,6 +50,14 @@ void PeerLink::CloseContext(TransportContext& context) {
   if (context.plane != plane_) return;
   sender_.CloseContext(context);
   receiver_.CloseContext(context);
+  CopyBorrowed(context, std::nullopt);
+}
+
+void PeerLink::CopyBorrowed(const TransportContext& context,
+                            std::optional<std::uint64_t> operation) {
+  for (const Stripe& stripe : stripes_) {
+    if (stripe.connection != nullptr) stripe.connection->out().CopyBorrowed(context.id, operation);
+  }
 }
 
 void PeerLink::HandleEvents(std::uint16_t index, std::uint32_t epoll_events) {

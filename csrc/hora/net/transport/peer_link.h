@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -63,6 +64,7 @@ class PeerLink {
   Plane plane() const { return plane_; }
   MessageSender& sender() { return sender_; }
   MessageReceiver& receiver() { return receiver_; }
+  void Cancel(TransportContext& context, std::uint64_t operation);
   void CloseContext(TransportContext& context);
 
   bool is_unused() const { return !has_ended() && !is_connected() && !stripes_[0].is_dialing; }
@@ -151,6 +153,7 @@ class PeerLink {
   void Disconnect(Stripe& stripe);
   void UpdateEvents(Stripe& stripe, std::uint32_t events);
 
+  void CopyBorrowed(const TransportContext& context, std::optional<std::uint64_t> operation);
   void AppendFrames(FrameConnection& primary);
   void AssignChunks(int threads);
   bool MayGainFromStripes();

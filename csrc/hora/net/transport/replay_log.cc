@@ -28,11 +28,12 @@ void BlockPool::Return(FixedBuffer block) {
 // A long payload has a block of its own. A block may become one record of the channel, and a record
 // with headers must fit into the receiver's buffer, where it waits to be verified.
 std::span<std::byte> ReplayLog::Append(std::size_t bytes) {
-  if (blocks_.empty() || blocks_.back().held().size() + bytes > kFrameBufferBytes) {
-    blocks_.push_back(pool_.Take(bytes));
-  }
-  const std::span<std::byte> space = blocks_.back().Room().first(bytes);
-  blocks_.back().Add(bytes);
+  const bool fits = !blocks_.empty() && blocks_.back().copy &&
+                    blocks_.back().held().size() + bytes <= kFrameBufferBytes;
+  if (!fits) blocks_.push_back({.copy = pool_.Take(bytes)});
+  FixedBuffer& block = *blocks_.back().copy;
+  const std::span<std::byte> space = block.Room().first(bytes);
+  block.Add(bytes);
   end_ += bytes;
   return space;
 }
@@ -41,6 +42,20 @@ std::span<std::byte> ReplayLog::Append(const TransportFrame& frame, std::size_t 
   const std::span<std::byte> space = Append(kFrameHeaderBytes + payload_bytes);
   std::ranges::copy(EncodeTransportFrame(frame), space.begin());
   return space.last(payload_bytes);
+}
+
+void ReplayLog::AppendBorrowed(std::span<const std::byte> bytes, std::uint64_t context,
+                               std::uint64_t operation) {
+  blocks_.push_back({.borrowed = bytes, .context = context, .operation = operation});
+  end_ += bytes.size();
+}
+
+void ReplayLog::CopyBorrowed(std::uint64_t context, std::optional<std::uint64_t> operation) {
+  for (Block& block : blocks_) {
+    if (block.copy || block.context != context || (operation && block.operation != *operation))
+      continue;
+    block.copy.emplace(pool_.Take(block.borrowed.size())).Append(block.borrowed);
+  }
 }
 
 std::span<const std::byte> ReplayLog::NextUnsent() const {
@@ -56,7 +71,7 @@ bool ReplayLog::Acknowledge(std::uint64_t position) {
   for (; !blocks_.empty() && begin_ + blocks_.front().held().size() <= position;
        blocks_.pop_front()) {
     begin_ += blocks_.front().held().size();
-    pool_.Return(std::move(blocks_.front()));
+    if (blocks_.front().copy) pool_.Return(std::move(*blocks_.front().copy));
   }
   return true;
 }

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -25,9 +26,9 @@ class BlockPool {
 };
 
 // A reset discards the bytes in both kernels, after their sends have completed. The log therefore
-// keeps a copy until the peer has processed them. A *position* counts the bytes since the first
-// connection. Only Append and Acknowledge use the pool, which must outlive the log. Not
-// thread-safe.
+// keeps the bytes until the peer has processed them, as a copy or by borrowing the sender's memory.
+// A *position* counts the bytes since the first connection. NextUnsent and MarkSent do not use the
+// pool, which must outlive the log. Not thread-safe.
 class ReplayLog {
  public:
   explicit ReplayLog(BlockPool& pool) : pool_(pool) {}
@@ -36,6 +37,11 @@ class ReplayLog {
   std::span<std::byte> Append(std::size_t bytes);
   // Appends a header, and returns the space for a payload of at most kMaxInlineBytes.
   std::span<std::byte> Append(const TransportFrame& frame, std::size_t payload_bytes = 0);
+  // Appends at most kChunkBytes without a copy. They must stay valid until CopyBorrowed.
+  void AppendBorrowed(std::span<const std::byte> bytes, std::uint64_t context,
+                      std::uint64_t operation);
+  // Copies the unacknowledged bytes that are borrowed from `operation`, or from the whole context.
+  void CopyBorrowed(std::uint64_t context, std::optional<std::uint64_t> operation);
 
   std::uint64_t acknowledged() const { return acknowledged_; }
   std::uint64_t unsent() const { return end_ - sent_; }
@@ -49,8 +55,18 @@ class ReplayLog {
   bool Rewind(std::uint64_t position);       // also sends the later bytes again
 
  private:
+  struct Block {
+    std::optional<FixedBuffer> copy;
+    // These apply while there is no copy.
+    std::span<const std::byte> borrowed;
+    std::uint64_t context = 0;
+    std::uint64_t operation = 0;
+
+    std::span<const std::byte> held() const { return copy ? copy->held() : borrowed; }
+  };
+
   BlockPool& pool_;
-  std::deque<FixedBuffer> blocks_;
+  std::deque<Block> blocks_;
   std::uint64_t begin_ = 0;  // of the first block
   std::uint64_t acknowledged_ = 0;
   std::uint64_t sent_ = 0;

@@ -350,6 +350,15 @@ class TcpTransport::TcpEndpoint final : public Endpoint {
       links.Send(peer, {.context = context_, .id = id, .tag = tag, .bytes = std::move(bytes)});
     });
   }
+  void SendBorrowed(int peer, const MessageTag& tag, ByteStream bytes, std::uint64_t id) override {
+    loop_->WithLinks([&](LinkTable& links) {
+      links.Send(peer, {.context = context_,
+                        .id = id,
+                        .tag = tag,
+                        .bytes = std::move(bytes),
+                        .may_borrow = true});
+    });
+  }
   void Receive(int peer, const MessageTag& tag, ByteStream into, std::uint64_t id) override {
     loop_->WithLinks([&](LinkTable& links) {
       links.Receive(*context_, peer, tag, {.id = id, .into = std::move(into)});

@@ -49,6 +49,11 @@ class Endpoint {
   // A send completes without a matching receive while the peer buffers few bytes of this context.
   // Otherwise it completes only once the receive is posted, which bounds the peer's memory.
   virtual void Send(int peer, const MessageTag& tag, ByteStream bytes, std::uint64_t id) = 0;
+  // As Send, but the transport may read `bytes` again to repair a connection, instead of keeping a
+  // copy. The memory must stay valid until Cancel(tag.operation), even after the completion. Until
+  // then, the caller may overwrite it only if it knows that the message has arrived.
+  virtual void SendBorrowed(int peer, const MessageTag& tag, ByteStream bytes,
+                            std::uint64_t id) = 0;
   virtual void Receive(int peer, const MessageTag& tag, ByteStream into, std::uint64_t id) = 0;
   virtual void ReceiveAnySize(int peer, const MessageTag& tag, std::uint64_t id) = 0;
   // Starts the transfers that were posted since the last call. Until then they may be held back, so
@@ -57,7 +62,8 @@ class Endpoint {
 
   // Withdraws the pending sends and receives of `operation`, whose memory is free on return. Their
   // completions may be missing. A message that is withdrawn after it has begun to leave is never
-  // delivered in part. Messages that have arrived without a receive are kept.
+  // delivered in part. Messages that have arrived without a receive are kept. The transport
+  // copies what it still needs of the completed calls of SendBorrowed.
   virtual void Cancel(std::uint64_t operation) = 0;
   // Drops the present and future unmatched messages of all operations below `operation`.
   virtual void Retire(std::uint64_t operation) = 0;
