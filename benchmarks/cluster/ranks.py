@@ -18,7 +18,7 @@ import runpy
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing import forkserver
 from multiprocessing.connection import Connection, wait
 from typing import Any
@@ -30,6 +30,7 @@ TIMEOUT_S = 90
 # The fork server imports these modules once for all ranks. DDP imports torch._dynamo.
 _PRELOADED = ["torch", "torch._dynamo", "hora.arrays", "hora.torch", "hora.torch.distributed"]
 _ports = itertools.count(20_000, 10)  # jobs on the same hosts need different ports
+_processes: dict[int, multiprocessing.process.BaseProcess] = {}  # the running ranks, by PID
 
 
 class JobError(Exception):
@@ -128,6 +129,7 @@ def fork_ranks(
     *,
     divides_cores: bool = False,
     timeout_s: float = TIMEOUT_S,
+    parent: Ranks | None = None,
 ) -> Iterator[Ranks]:
     """Starts ranks with the environment of torchrun and one thread each, and kills them on exit.
 
@@ -137,8 +139,16 @@ def fork_ranks(
         variables: Additional environment variables.
         divides_cores: Whether each host is bound to its share of the cores.
         timeout_s: How long a call waits for the next reply.
+        parent: One process that starts the ranks, so that they have its interpreter and packages.
     """
-    context = _fork_server()
+
+    def in_parent(function: Callable[..., Any], *args: Any) -> Any:
+        return parent.call(function, *args)[0] if parent else function(*args)
+
+    if parent:  # it needs this process's key to receive a connection
+        parent.call(_set_authkey, bytes(multiprocessing.current_process().authkey))
+    else:
+        _fork_server()
     shared = os.environ | {
         "WORLD_SIZE": str(sum(ranks_per_host)),
         "MASTER_ADDR": network.address("h1"),
@@ -148,31 +158,46 @@ def fork_ranks(
         **(variables or {}),
     }
     ranks = Ranks(timeout_s)
-    processes = []
+    pids: list[int] = []
     try:
         for host, count in enumerate(ranks_per_host):
             name = network.names[host]
             cores = network.cores(name) if divides_cores else os.sched_getaffinity(0)
             for local_rank in range(count):
-                own = {"RANK": len(processes), "GROUP_RANK": host}
+                own = {"RANK": len(pids), "GROUP_RANK": host}
                 own |= {"LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": count}
                 environment = shared | {key: str(value) for key, value in own.items()}
-                near, far = context.Pipe()
+                near, far = multiprocessing.Pipe()
                 ranks.connections.append(near)
                 with far:
                     args = (far, network.namespace(name), name, cores, environment)
-                    process = context.Process(target=_run_rank, args=args)
-                    process.start()
-                processes.append(process)
+                    pids.append(in_parent(_start_rank, *args))
         ranks.call(os.getpid)  # waits until every rank is on its host
         yield ranks
     finally:
-        for process in processes:
-            process.kill()
+        with suppress(JobError):  # if the parent has ended, the network kills its ranks
+            in_parent(_kill_ranks, pids)
         ranks.disconnect()
-        for process in processes:
-            process.join()
-            process.close()
+
+
+def _set_authkey(key: bytes) -> None:
+    multiprocessing.current_process().authkey = key
+
+
+def _start_rank(driver: Connection, *args: Any) -> int:
+    with driver:
+        process = _fork_server().Process(target=_run_rank, args=(driver, *args))
+        process.start()
+    _processes[process.pid] = process
+    return process.pid
+
+
+def _kill_ranks(pids: Sequence[int]) -> None:
+    for pid in pids:
+        _processes[pid].kill()
+    for process in map(_processes.pop, pids):
+        process.join()
+        process.close()
 
 
 def _run_rank(

@@ -1,15 +1,17 @@
 """Measures the performance goals. `make bench` runs it with --publish.
 
-    python -m benchmarks.goals [GOAL...] [--publish | --quick | --seconds S] [--output FILE]
+    python -m benchmarks.goals [GOAL[:ROW]...] [--publish | --quick | --seconds S] [--output FILE]
 
-A GOAL may also be a suite; the default measures every published table. The files *_goals.py define
-the goals, and report.py publishes the saved figures. The exit status is 1 if a measurement failed.
-A missed goal is not a failure.
+A GOAL may also be a suite; the default measures every published table. ROW selects the rows whose
+names contain that text, as in T11:ResNet-18. Each row is saved as soon as it is measured.
+The files *_goals.py define the goals, and report.py publishes the saved figures. The exit status
+is 1 if a measurement failed. A missed goal is not a failure.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import os
 import signal
 import sys
@@ -29,6 +31,8 @@ from benchmarks.goals import (
     scaling_goals,
 )
 from benchmarks.goals.measure import Bench, GoalFunction
+from benchmarks.goals.paired import MIN_TURNS
+from benchmarks.goals.step_timing import LIBRARIES
 
 
 def goals_of(*modules: ModuleType) -> dict[str, GoalFunction]:
@@ -48,6 +52,7 @@ SUITES = {
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
 PUBLISHED = ["comparisons", "A2", "B2", "S1", "S2"]  # these fill every table of the manual
 CHOICES = ", ".join([*SUITES, *GOALS])
+OPTIONAL_LIBRARIES = [x for x in LIBRARIES if x != "hora" and results.NO_COMMUNICATION not in x]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -68,15 +73,46 @@ def parse_arguments() -> argparse.Namespace:
         "--reference-python",
         metavar="PYTHON",
         default="",
-        help="an interpreter with the earlier hora that H5 and T5 compare with (default: build it)",
+        help="an interpreter with an earlier hora, which then also takes turns between hosts. "
+        "Without it, only H5 and T5 compare with an earlier hora, and build it",
+    )
+    parser.add_argument(
+        "--turns", type=int, metavar="N", help="timed steps per library between hosts, and kills"
+    )
+    parser.add_argument(
+        "--omit",
+        action="append",
+        default=[],
+        choices=OPTIONAL_LIBRARIES,
+        metavar="LIBRARY",
+        help="omit a library from the steps between hosts, except in T10; repeatable: %(choices)s",
     )
     args = parser.parse_args()
     args.goals = [name for each in args.goals for name in SUITES.get(each, [each])]
-    if unknown := [name for name in args.goals if name not in GOALS]:
-        parser.error(f"unknown goal {unknown[0]!r}. Choose from {CHOICES}")
+    for name, _, selection in (each.partition(":") for each in args.goals):
+        if name not in GOALS:
+            parser.error(f"unknown goal {name!r}. Choose from {CHOICES}")
+        rows = GOALS[name].goal_rows
+        if selection and not any(selection in row for row in rows):
+            fix = (
+                f"Choose from {'; '.join(rows)}" if rows else f"It runs as a whole, so pass {name}"
+            )
+            parser.error(f"{name} has no row {selection!r}. {fix}")
+    if args.turns is not None and args.turns < MIN_TURNS:
+        parser.error(f"--turns: {args.turns} gives no interval. Pass at least {MIN_TURNS}")
     if args.reference_python and not os.access(args.reference_python, os.X_OK):
         parser.error(f"--reference-python: {args.reference_python} is not an executable file")
     return args
+
+
+def save(args: argparse.Namespace, code: str, run: str, tables: results.Tables) -> None:
+    """Saves and publishes rows of the goal ``code``, as far as the arguments ask for that."""
+    if args.output:
+        results.save(args.output, tables, run)
+    if args.publish:
+        suite = next(suite for suite, goals in SUITES.items() if code in goals)
+        results.save(results.path_of(suite), tables, run)
+        report.publish(changed=tables)
 
 
 def main() -> int:
@@ -85,22 +121,21 @@ def main() -> int:
     if args.publish:  # published results use default settings
         for variable in [name for name in os.environ if name.startswith(("HORA_", "OMP_"))]:
             del os.environ[variable]
-    bench = Bench(args.quick, args.seconds, args.reference_python)
+    bench = Bench(
+        args.quick, args.seconds, args.reference_python, turns=args.turns, omitted=args.omit
+    )
     run = results.describe_run()
     summary = []
     first_start = time.monotonic()
-    for name in args.goals:
-        print(f"{name}: {GOALS[name].__doc__}", flush=True)
-        start = time.monotonic()
-        outcome = bench.measure(GOALS[name])
-        if args.output:
-            results.save(args.output, outcome.tables, run)
-        if args.publish:
-            suite = next(suite for suite, goals in SUITES.items() if name in goals)
-            results.save(results.path_of(suite), outcome.tables, run)
-            report.publish()
-        summary.append(f"{name} {outcome.status} ({time.monotonic() - start:.0f} s)")
-        print(summary[-1], end="\n\n", flush=True)
+    with bench:
+        for name in args.goals:
+            code, _, selection = name.partition(":")
+            print(f"{name}: {GOALS[code].__doc__}", flush=True)
+            start = time.monotonic()
+            bench.on_record = functools.partial(save, args, code, run)
+            outcome = bench.measure(GOALS[code], selection)
+            summary.append(f"{name} {outcome.status} ({time.monotonic() - start:.0f} s)")
+            print(summary[-1], end="\n\n", flush=True)
     print(*summary, f"Finished after {time.monotonic() - first_start:.0f} s", sep="\n")
     return int(bench.has_failed)
 

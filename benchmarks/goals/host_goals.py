@@ -18,13 +18,24 @@ from benchmarks.goals.collectives import (
 )
 from benchmarks.goals.jobs import JobPool, JobSpec
 from benchmarks.goals.measure import Bench, Variant, goal
-from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, format_size
+from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, REFERENCE, format_size
 from benchmarks.goals.training_steps import hvd_step, torch_step
 
-REFERENCE = "earlier hora"
 MAX_SLOWDOWN = 1.1
 ALONE = JobSpec(ranks=(1,))  # horarun gives a single rank a thread for each core
 HOROVOD = JobSpec(is_horovod=True)
+# The wrapper, the workload and the seconds of each row. A single turn varies by about 5 %, so a row
+# needs dozens of turns to resolve a limit.
+TRAINING_STEPS = {
+    f"{wrapper}, {workload.name}": (wrapper, workload, seconds)
+    for wrapper, workload, seconds in (
+        ("`DistributedOptimizer`", models.DIGITS, 12),
+        ("DDP", models.DIGITS, 12),
+        ("DDP", models.GPT, 30),
+        ("DDP", models.WIDE, 30),
+        ("FSDP2", models.WIDE, 30),
+    )
+}
 
 
 @goal("H1")
@@ -110,7 +121,7 @@ def compare(
     earlier = replace(hora, name=REFERENCE, job=replace(hora.job, python=python))
     times = bench.times([hora, earlier, *others] if python else variants, seconds)
     if python:
-        bench.at_most(f"{case}, new over old", times["hora"] / times.pop(REFERENCE), limit)
+        bench.at_most(f"{case}, new over old", times["hora"] / times[REFERENCE], limit)
     return times
 
 
@@ -161,15 +172,8 @@ def one_host_collectives(bench: Bench, python: str) -> None:
 
 
 def training_step_times(bench: Bench, python: str, limit: float) -> None:
-    # A single turn varies by about 5 %, so a row needs dozens of turns to resolve the limit.
-    for wrapper, workload, seconds in (
-        ("`DistributedOptimizer`", models.DIGITS, 12),
-        ("DDP", models.DIGITS, 12),
-        ("DDP", models.GPT, 30),
-        ("DDP", models.WIDE, 30),
-        ("FSDP2", models.WIDE, 30),
-    ):
-        case = f"{wrapper}, {workload.name}"
+    for case in filter(bench.selects, TRAINING_STEPS):
+        wrapper, workload, seconds = TRAINING_STEPS[case]
         if wrapper in ("DDP", "FSDP2"):
             hora = Variant("hora", torch_step, (workload, wrapper, "hora"))
             gloo = Variant("Gloo", torch_step, (workload, wrapper, "gloo"))

@@ -236,6 +236,14 @@ def launch_mpi(network: Network, name: str) -> Iterator[Ranks]:
 
 
 @contextmanager
+def launch_parent(python: str) -> Iterator[Ranks]:
+    """Yields a process of another interpreter, for the argument ``parent`` of ``fork_ranks``."""
+    command = ["env", f"PYTHONPATH={peers.python_path()}", python, *WORKER]
+    with _launch(command, 1, Ranks()) as parent:
+        yield parent
+
+
+@contextmanager
 def _launch(command: list[str], size: int, ranks: Ranks) -> Iterator[Ranks]:
     """Connects ``ranks`` to those of a launcher, which writes to this process's standard error."""
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:

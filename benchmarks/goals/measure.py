@@ -5,13 +5,14 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 from benchmarks.cluster.ranks import JobError, Ranks
 from benchmarks.goals import worker
-from benchmarks.goals.jobs import JobPool, JobSpec
+from benchmarks.goals.jobs import JobPool, JobSpec, launch_parent
+from benchmarks.goals.paired import Figures, Samples
 from benchmarks.goals.peers import UnavailableError
 from benchmarks.goals.results import KIB, Row, Tables, format_value
 
@@ -22,15 +23,17 @@ MIN_ROUNDS = 5
 GoalFunction = Callable[["Bench"], None]
 
 
-def goal(code: str) -> Callable[[GoalFunction], GoalFunction]:
+def goal(code: str, rows: Sequence[str] = ()) -> Callable[[GoalFunction], GoalFunction]:
     """Marks a function of a file ``*_goals.py`` as a goal. Its docstring is the goal's title.
 
     Args:
         code: The name of the goal on the command line and in the output, such as "H3".
+        rows: The rows that the command line can select. The goal asks ``Bench.selects`` for each.
     """
 
     def mark(function: GoalFunction) -> GoalFunction:
         function.goal_code = code
+        function.goal_rows = list(rows)
         return function
 
     return mark
@@ -72,35 +75,63 @@ class Outcome:
         return next((x for x in ("FAILED", "MISSED", "incomplete") if x in self.states), "holds")
 
 
-class Bench:
+class Bench(ExitStack):
     """Measures goals, one at a time, and prints their figures and checks.
+
+    As a context manager, it stops the process of ``reference_parent`` on exit.
 
     Attributes:
         is_quick: Sizes and repetitions are only large enough to test a measurement.
-        reference_python: An interpreter with the earlier version of hora, or "" to build it.
+        reference_python: An interpreter with the earlier version of hora, or "".
+        turns: Overrides the number of turns between hosts, and of kills.
+        omitted: The libraries that take no turns between hosts.
+        on_record: Receives each row as soon as it is measured.
         jobs: The jobs of the current goal.
         shared: Figures that several goals use.
         has_failed: A job failed or computed a wrong result.
     """
 
     def __init__(
-        self, is_quick: bool = False, seconds: float | None = None, reference_python: str = ""
+        self,
+        is_quick: bool = False,
+        seconds: float | None = None,
+        reference_python: str = "",
+        *,
+        turns: int | None = None,
+        omitted: Sequence[str] = (),
     ) -> None:
+        super().__init__()
         self.is_quick = is_quick
         self.reference_python = reference_python
+        self.turns = turns
+        self.omitted = omitted
+        self.on_record: Callable[[Tables], None] = lambda _: None
         self.jobs = JobPool()
         self.shared: dict[Any, Any] = {}
         self.has_failed = False
         self._seconds = seconds  # overrides the duration of every row
         self._outcome = Outcome()
+        self._selection = ""
+        self._parent: Ranks | None = None
 
-    def measure(self, function: GoalFunction) -> Outcome:
-        """Runs a goal and stops its jobs."""
+    def measure(self, function: GoalFunction, selection: str = "") -> Outcome:
+        """Runs the rows of a goal whose names contain ``selection``, and stops its jobs."""
+        self._selection = selection
         self._outcome = Outcome()
         self.jobs = JobPool()
         with self.part(), self.jobs:
             function(self)
         return self._outcome
+
+    def selects(self, case: str) -> bool:
+        """Returns whether the current goal should measure a row."""
+        return self._selection in case
+
+    def reference_parent(self) -> Ranks:
+        """Returns the process that forks the ranks of the earlier version, for all goals."""
+        if not (self._parent and self._parent.connections):
+            self._parent = self.enter_context(launch_parent(self.reference_python))
+        return self._parent
 
     @contextmanager
     def part(self) -> Iterator[None]:
@@ -114,10 +145,16 @@ class Bench:
             self._note("FAILED", str(error))
 
     def record(self, table: str, case: str, values: dict[str, float], unit: str = "s") -> None:
-        """Adds a row to a published table."""
-        self._outcome.tables.setdefault(table, {})[case] = Row(values, unit)
+        """Adds a row to a published table, with the differences if ``values`` are ``Figures``."""
+        differences = values.differences if isinstance(values, Figures) else {}
+        row = Row(dict(values), unit, differences=differences)
+        self._outcome.tables.setdefault(table, {})[case] = row
         figures = ", ".join(f"{name} {format_value(x, unit)}" for name, x in values.items())
         print(f"{'':14}{table}, {case}: {figures}".replace("`", ""), flush=True)
+        for name, others in differences.items():
+            texts = (f"{other}: {x.in_percent_of(values[other])}" for other, x in others.items())
+            print(f"{'':16}{name} against {'; '.join(texts)}", flush=True)
+        self.on_record({table: {case: row}})
 
     def at_most(self, case: str, value: float, limit: float, unit: str = "×") -> None:
         self._check(value <= limit, case, value, f"≤ {format_value(limit, unit)}", unit)
@@ -137,10 +174,11 @@ class Bench:
         """Returns the size at which a row of ``nbytes`` is measured in this run."""
         return min(nbytes, 64 * KIB) if self.is_quick else nbytes
 
-    def times(self, variants: Sequence[Variant], seconds: float) -> dict[str, float]:
+    def times(self, variants: Sequence[Variant], seconds: float) -> Figures:
         """Interleaves the variants for about ``seconds``, and returns the median time of each.
 
-        Of several variants with the same name, the fastest counts.
+        Of several variants with the same name, the fastest counts. The first variant is
+        compared with each other one.
         """
         jobs = [self.jobs.get(variant.job) for variant in variants]
         try:
@@ -153,11 +191,12 @@ class Bench:
             for job in set(jobs):
                 if job.connections:
                     job.call(worker.release)
-        times: dict[str, float] = {}
+        samples: Samples = {}
         for variant, timer in zip(variants, timers, strict=True):
-            median = statistics.median(timer.samples)
-            times[variant.name] = min(median, times.get(variant.name, median))
-        return times
+            previous = samples.get(variant.name, timer.samples)
+            samples[variant.name] = min(previous, timer.samples, key=statistics.median)
+        first, *others = samples
+        return Figures(samples, [(first, other) for other in others], statistics.median)
 
     @staticmethod
     def _interleave(timers: list[Timer], seconds: float) -> None:

@@ -114,6 +114,16 @@ def resnet18() -> nn.Module:
     )
 
 
+def transformer() -> nn.Module:
+    """Returns four of PyTorch's encoder layers: 12.6 million parameters in 48 tensors."""
+    options = {"dropout": 0, "activation": "gelu", "batch_first": True, "norm_first": True}
+    return nn.Sequential(*(nn.TransformerEncoderLayer(512, 8, **options) for _ in range(4)))
+
+
+def sequence_batch() -> Batch:
+    return torch.randn(4, 96, 512), torch.randn(4, 96, 512)
+
+
 def image_batch() -> Batch:
     return torch.randn(16, 3, 96, 96), torch.randint(1000, (16,))
 
@@ -140,6 +150,7 @@ ADAMW = partial(torch.optim.AdamW, lr=1e-4)
 
 DIGITS = Workload("digits MLP", small_mlp, digits_batch, functional.nll_loss, SGD)
 RESNET18 = Workload("ResNet-18", resnet18, image_batch, functional.cross_entropy, SGD)
+TRANSFORMER = Workload("Transformer", transformer, sequence_batch, functional.mse_loss, SGD)
 GPT = Workload("small GPT", partial(SmallGPT, 4, 128, 4, 64), text_batch, next_byte_loss, ADAMW)
 WIDE = Workload("28 MB MLP", wide_mlp, partial(vector_batch, 64), functional.mse_loss, SGD)
 WIDE_ADAMW = replace(

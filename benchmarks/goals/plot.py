@@ -1,11 +1,11 @@
-"""The plot of the collectives' benchmarks, and the chart of the README."""
+"""The plot of the collectives' benchmarks, and the style of all pictures."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
 
-from benchmarks.goals.results import DDP_ON_GLOO, Row, Tables
+from benchmarks.goals.results import Row, Tables
 
 # The title, axis label and scale factor of each table that is plotted.
 PANELS = {
@@ -21,17 +21,6 @@ STYLES = {
     "UCC": {"color": "#d55e00", "marker": "P"},
     "DeepSpeed": {"color": "#cc79a7", "marker": "D"},
 }
-SWITCH_CASE = "ResNet-50, 8 hosts"
-RACKS_CASE = "ResNet-50, 2 racks of 4 hosts"
-RESTART_CASE = "Hugging Face `Trainer`, lost rank"
-# The title of each row of the table "efficiency" that the chart shows.
-CHART_NETWORKS = {
-    SWITCH_CASE: "8 hosts on one switch",
-    RACKS_CASE: "8 hosts in two racks",
-    "ResNet-50, 4 distant hosts (24 ms)": "4 distant hosts",
-}
-CHART_LIBRARIES = ("hora", "Horovod", DDP_ON_GLOO)
-PEER_COLOR = "#999999"
 
 
 def panels(tables: Tables) -> list[str]:
@@ -67,34 +56,6 @@ def draw(tables: Tables, target: Path) -> None:
         axes.xaxis.set_major_locator(LogLocator(subs=(1,) if high > 100 * low else (1, 2, 5)))
     figure.legend(legend.values(), legend, loc="outside upper center", ncols=4, frameon=False)
     save(figure, target)
-
-
-def draw_chart(tables: Tables, target: Path) -> None:
-    """Writes the chart, whose panels are stacked so that its text is legible on a phone."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(4.4, 4.6), layout="constrained")
-    training, restart = figure.subfigures(nrows=2, height_ratios=(3.6, 1))
-    training.suptitle("Share of a ResNet-50 step spent waiting", weight="bold", size=11)
-    grid = training.subplots(nrows=len(CHART_NETWORKS), sharex=True)
-    for axes, (case, title) in zip(grid, CHART_NETWORKS.items(), strict=True):
-        percent = tables["efficiency"][case].values
-        _draw_bars(axes, {name: 100 - percent[name] for name in CHART_LIBRARIES}, "{:.0f} %")
-        axes.set_title(title, loc="left", size=10, pad=2)
-    restart.suptitle("Time to resume a Trainer after a lost rank", weight="bold", size=11)
-    seconds = tables["restarts"][RESTART_CASE].values
-    _draw_bars(restart.subplots(), {x: seconds[x] for x in ("hora", "torchrun")}, "{:.1f} s")
-    save(figure, target)
-
-
-def _draw_bars(axes: Any, values: dict[str, float], number_format: str) -> None:
-    colors = [STYLES["hora"]["color"] if name == "hora" else PEER_COLOR for name in values]
-    bars = axes.barh(list(values), list(values.values()), color=colors)
-    axes.bar_label(bars, fmt=number_format, padding=3)
-    axes.set(xticks=[], xmargin=0.18)
-    axes.invert_yaxis()
-    axes.tick_params(length=0)
-    axes.spines["bottom"].set_visible(False)
 
 
 def _shown_rows(tables: Tables, name: str) -> dict[str, Row]:

@@ -7,16 +7,22 @@ Each generated block of a page is between two marker comments. A table without r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container
 from pathlib import Path
 
-from benchmarks.goals import plot
+from benchmarks.goals import overview, plot
+from benchmarks.goals.markdown import cells_of, difference_cell, table
 from benchmarks.goals.results import (
+    ALLREDUCE_BYTES,
     DDP_ON_GLOO,
     DDP_ON_HORA,
     GLOO_FP16,
+    HORA_VARIANTS,
+    HOROVOD_ADJUSTED,
+    HOROVOD_ALONE,
     NO_COMMUNICATION,
     ONE_PROCESS,
+    OPTIMIZER,
     ROOT,
     TRIPS,
     WITHOUT_TLS,
@@ -32,7 +38,6 @@ PAGE = ROOT / "docs" / "guides" / "benchmarks.md"
 COLLECTIVES_PAGE = PAGE.with_name("benchmarks-collectives.md")
 README = ROOT / "README.md"
 PLOT = COLLECTIVES_PAGE.with_suffix(".svg")
-CHART = ROOT / "docs" / "overview-results.svg"
 PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
@@ -43,6 +48,7 @@ TRAINING_TABLES = {
     "inference": "Generation",
     "restarts": "From a kill to the next step",
 }
+LONG_TIMES = (TRAINING_TABLES["tied-fine-tuning"], TRAINING_TABLES["restarts"])  # in seconds
 COLLECTIVE_TABLES = {
     "switch": "Switch, 16 MiB",
     "racks": "Racks, 16 MiB",
@@ -54,7 +60,7 @@ COLLECTIVE_TABLES = {
     "one-host": "Collective",
     "small-calls": "Call",
 }
-STEP_COLUMNS = ("hora", WITHOUT_TLS, "Horovod", DDP_ON_GLOO, DDP_ON_HORA)
+STEP_COLUMNS = (*HORA_VARIANTS, "Horovod", DDP_ON_GLOO, DDP_ON_HORA)
 # The label of each variant in the table of codecs.
 CODECS = {
     "DDP": "DDP on Gloo",
@@ -66,15 +72,8 @@ CODECS = {
 }
 
 
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Returns a Markdown table."""
-    first, *rest = (f"| {' | '.join(line)} |" for line in [header, *rows])
-    return "\n".join([first, "|---" * len(header) + "|", *rest])
-
-
-def cells_of(row: Row, names: Sequence[str]) -> list[str]:
-    """Returns the figure of each library, or a dash if it was not measured."""
-    return [format_value(row.values[x], row.unit) if x in row.values else "–" for x in names]
+def heading_of(library: str) -> str:
+    return library.replace(OPTIMIZER, f"`{OPTIMIZER}`")
 
 
 def speedup(row: Row) -> tuple[float, str]:
@@ -86,6 +85,8 @@ def speedup(row: Row) -> tuple[float, str]:
 def ratio(row: Row) -> str:
     """Returns the speedup and the library to which it refers, in bold if hora loses."""
     value, library = speedup(row)
+    if (difference := row.difference("hora", library)) and difference.is_tie:
+        return f"tie with {library}"
     text = f"{value:.{0 if value >= 10 else 1 if value >= 1.1 else 2}f}× {library}"
     return f"**{text}**" if value < 1 else text
 
@@ -100,79 +101,82 @@ def comparison(heading: str, rows: dict[str, Row]) -> str:
         cells = cells_of(row, names)
         if heading.endswith(TRIPS):
             cells = [cell.removesuffix(f" {TRIPS}") for cell in cells]
-        lines.append([case.removesuffix(", CUBIC"), *cells, ratio(row)])
+        elif heading in LONG_TIMES:
+            cells = [f"{row.values[name]:.1f} s" for name in names]
+        difference = difference_cell(row, "hora", speedup(row)[1])
+        lines.append([case.removesuffix(", CUBIC"), *cells, ratio(row), difference])
     last = "Less memory" if any(row.unit == "B" for row in rows.values()) else "Speed"
-    return table([heading, *names, last], lines) if lines else ""
+    return table([heading, *names, last, "Paired difference"], lines, rows.values())
 
 
 def fine_tuning(tables: Tables) -> str:
     """Returns the time to reach one validation loss, with the speedup over Gloo."""
     columns = {GLOO_FP16: GLOO_FP16, "hora": "hora", "int8": "hora with `--compress int8`"}
     lines = []
-    for case, row in tables.get("fine-tuning", {}).items():
+    rows = tables.get("fine-tuning", {})
+    for case, row in rows.items():
         gloo = row.values["Gloo"]
         others = map(row.values.get, columns)
         cells = (f"{x:.1f} s ({gloo / x:.1f}×)" if x else "–" for x in others)
         lines.append([case, f"{gloo:.1f} s", *cells])
-    return table(["Network", "Gloo", *columns.values()], lines) if lines else ""
+    return table(["Network", "Gloo", *columns.values()], lines, rows.values())
 
 
 def efficiency(tables: Tables) -> str:
     """Returns the scaling efficiency of each way to average the gradients."""
     rows = tables.get("efficiency", {})
     lines = [[case, *cells_of(row, STEP_COLUMNS)] for case, row in rows.items()]
-    return table(["Efficiency", *STEP_COLUMNS], lines) if lines else ""
+    return table(["Efficiency", *map(heading_of, STEP_COLUMNS)], lines, rows.values())
+
+
+def step_differences(tables: Tables, peer: str) -> str:
+    """Returns how much longer the steps of hora's variants are than those of ``peer``."""
+    suffixes = {peer: ""} | ({HOROVOD_ADJUSTED: ", adjusted"} if peer == "Horovod" else {})
+    lines, rows = [], []
+    for case, row in sorted(tables.get("step-time", {}).items()):
+        for other, suffix in suffixes.items():
+            if row.difference("hora", other):
+                cells = (difference_cell(row, name, other) for name in HORA_VARIANTS)
+                lines.append([case + suffix, *cells_of(row, [other]), *cells])
+                rows.append(row)
+    return table([f"Against {peer}", "Its step", *map(heading_of, HORA_VARIANTS)], lines, rows)
 
 
 def step_times(tables: Tables) -> str:
-    """Returns the times from which the efficiencies of the real model follow."""
-    headings = {
-        "hora": "hora",
-        DDP_ON_GLOO: DDP_ON_GLOO,
-        NO_COMMUNICATION: "No communication",
-        "Horovod": "Horovod",
-        f"Horovod, {NO_COMMUNICATION}": "No communication, Horovod's PyTorch",
-    }
-    rows = tables.get("step-time", {})
+    """Returns the times from which the efficiencies of the real models follow."""
+    headings = {name: heading_of(name) for name in ("hora", OPTIMIZER, DDP_ON_GLOO)}
+    headings |= {NO_COMMUNICATION: "No communication", "Horovod": "Horovod"}
+    headings[HOROVOD_ALONE] = "No communication, Horovod's PyTorch"
+    rows = {x: row for x, row in tables.get("step-time", {}).items() if "Simulated" not in x}
     lines = [[case, *cells_of(row, list(headings))] for case, row in rows.items()]
-    return table(["Step", *headings.values()], lines) if lines else ""
+    return table(["Step", *headings.values()], lines, rows.values())
 
 
 def compiled(tables: Tables) -> str:
     """Returns the step times of an eager and a compiled model, with their efficiencies."""
+    names = ("hora", OPTIMIZER, DDP_ON_GLOO)
+    rows = tables.get("compiled", {})
     lines = []
-    for case, row in tables.get("compiled", {}).items():
+    for case, row in rows.items():
         local = row.values[NO_COMMUNICATION]
-        times = map(row.values.get, ("hora", DDP_ON_GLOO))
-        cells = (f"{x:.2f} s ({local / x:.0%})" if x else "–" for x in times)
-        lines.append([case, *cells, f"{local:.2f} s"])
-    return table(["Step", "hora", DDP_ON_GLOO, "No communication"], lines) if lines else ""
+        cells = (f"{x:.2f} s ({local / x:.0%})" if x else "–" for x in map(row.values.get, names))
+        lines.append([case, *cells, f"{local:.2f} s", difference_cell(row, "hora", DDP_ON_GLOO)])
+    header = ["Step", *map(heading_of, names), "No communication", "Paired difference"]
+    return table(header, lines, rows.values())
 
 
-def summary(tables: Tables) -> str:
-    """Returns the README's conclusion, and its lines on where hora gains, ties and loses."""
-    if plot.RESTART_CASE not in tables.get("restarts", {}):
-        return ""
-
-    def speeds(case: str) -> str:
-        percent = tables["efficiency"][case].values
-        gloo, horovod = (percent["hora"] / percent[peer] for peer in (DDP_ON_GLOO, "Horovod"))
-        return (
-            f"ResNet-50 trains {gloo:.2f} times as fast as with DDP on Gloo, and {horovod:.2f} "
-            "times as fast as with Horovod."
-        )
-
-    restarts = [speedup(row)[0] for row in tables["restarts"].values()]
-    return (
-        "**hora waits no longer for the network than Horovod or DDP on Gloo, and it resumes a "
-        f"failed job {min(restarts):.1f} to {max(restarts):.1f} times as fast as torchrun.**\n\n"
-        "- hora **gains** across racks, because each gradient crosses their link once. "
-        f"{speeds(plot.RACKS_CASE)}\n"
-        "- hora nearly **ties** on one switch, whose links the other libraries fill too. "
-        f"{speeds(plot.SWITCH_CASE)}\n"
-        "- hora **loses** on a fast link, where its encryption costs time, and on a laptop, "
-        "where one process is usually faster than several."
-    )
+def allreduce_cpu(tables: Tables) -> str:
+    """Returns the CPU time of a large allreduce, and the rate that one thread can thus carry."""
+    labels = {"hora": "hora with TLS", WITHOUT_TLS: WITHOUT_TLS, DDP_ON_GLOO: "Gloo"}
+    lines, rows = [], []
+    for row in tables.get("allreduce-cpu", {}).values():
+        for name in (name for name in labels if name in row.values):
+            rate = f"{8 * ALLREDUCE_BYTES / row.values[name] / 1e9:.1f} Gbit/s"
+            difference = difference_cell(row, name, DDP_ON_GLOO)
+            lines.append([labels[name], *cells_of(row, [name]), difference, rate])
+            rows.append(row)
+    header = ["Library", "CPU time per rank", "Against Gloo", "Rate of one thread"]
+    return table(header, lines, rows)
 
 
 def horovod_script(tables: Tables) -> str:
@@ -183,20 +187,19 @@ def horovod_script(tables: Tables) -> str:
         [name, *(f"{rows[case].values[name]:.2f} s" for case in ("step", NO_COMMUNICATION))]
         for name in ("hora", "Horovod")
     ]
-    return table(["MiniLM", "Step", "Step without communication"], lines)
+    return table(["MiniLM", "Step", "Step without communication"], lines, [rows["step"]] * 2)
 
 
 def sharded_update(tables: Tables) -> str:
     """Returns the time of a step with ``ShardedUpdate`` as a fraction of two other steps."""
     baselines = {"AllReduce": "`AllReduce()`", "no communication": "No communication"}
-    lines = []
+    lines, rows = [], []
     for case, row in tables.get("steps", {}).items():
         if baselines.keys() <= row.values.keys():
             ratios = (f"{row.values['hora'] / row.values[name]:.2f}×" for name in baselines)
             lines.append([case.removeprefix("`ShardedUpdate`, "), *ratios])
-    return (
-        table(["Time of `ShardedUpdate` relative to", *baselines.values()], lines) if lines else ""
-    )
+            rows.append(row)
+    return table(["Time of `ShardedUpdate` relative to", *baselines.values()], lines, rows)
 
 
 def compression(rows: dict[str, Row]) -> str:
@@ -207,40 +210,35 @@ def compression(rows: dict[str, Row]) -> str:
         for link in ("100 Mbit/s", "1000 Mbit/s"):
             own_ms, ddp_ms = (1e3 * rows[link].values[x] for x in (name, "DDP"))
             lines[-1].append(f"{own_ms:,.0f} ms ({ddp_ms / own_ms:.1f}×)")
-    return table(["Training step", "Sent per host", "100 Mbit/s", "1 Gbit/s"], lines)
+    oldest = min(rows.values(), key=lambda row: row.run)
+    header = ["Training step", "Sent per host", "100 Mbit/s", "1 Gbit/s"]
+    return table(header, lines, [oldest] * len(lines))
 
 
 def stragglers(rows: dict[str, Row]) -> str:
     lines = ([case, *(f"{x:.0f}" for x in row.values.values())] for case, row in rows.items())
-    return table(["Steps per second", "Synchronous", "`staleness=3`", "Asynchronous"], lines)
+    header = ["Steps per second", "Synchronous", "`staleness=3`", "Asynchronous"]
+    return table(header, lines, rows.values())
 
 
 def idle(tables: Tables) -> str:
-    values = (format_value(row.values["hora"], row.unit) for row in tables.get("idle", {}).values())
-    return "".join(f"An idle rank uses {value}." for value in values)
+    return "".join(
+        f"An idle rank uses {format_value(row.values['hora'], row.unit)} (hora {row.origin})."
+        for row in tables.get("idle", {}).values()
+    )
 
 
 def commits(tables: Tables) -> str:
-    lines = [
-        [case, *(format_value(row.values[name], row.unit) for name in ("commit", "step"))]
-        for case, row in tables.get("commits", {}).items()
-    ]
-    return table(["At the commit", "Commit", "Training step"], lines) if lines else ""
+    rows = tables.get("commits", {})
+    lines = [[case, *cells_of(row, ("commit", "step"))] for case, row in rows.items()]
+    return table(["At the commit", "Commit", "Training step"], lines, rows.values())
 
 
 def runs(tables: Tables) -> str:
-    """Returns the machines of the runs, and the tables or rows of a rare machine."""
-    names: dict[str, list[str]] = {}  # for each row, its table, or its case if the table is mixed
-    for name, rows in tables.items():
-        machines = {case: row.run.partition(", on ")[2] for case, row in rows.items()}
-        is_mixed = len(set(machines.values())) > 1
-        for case, machine in machines.items():
-            names.setdefault(machine, []).append(case if is_mixed else f"the table *{name}*")
-    items: list[str] = []
-    for machine in sorted(names, key=lambda each: -len(names[each])):
-        which = f": {'; '.join(dict.fromkeys(names[machine]))}" if items else ""
-        items.append(f"- {machine}{which}")
-    return "\n".join(["`make bench` measured the figures on:", "", *items])
+    """Returns the machine and the software behind each origin that the tables name."""
+    rows = (row for each in tables.values() for row in each.values())
+    items = {f"- hora {row.origin}: {row.run.partition(', on ')[2]}" for row in rows}
+    return "\n".join(sorted(items))
 
 
 def picture(tables: Tables) -> str:
@@ -262,6 +260,8 @@ def render(tables: Tables) -> dict[Path, str]:
     training = {name: comparison(x, tables.get(name, {})) for name, x in TRAINING_TABLES.items()}
     training |= {
         "efficiency": efficiency(tables),
+        "against-gloo": step_differences(tables, DDP_ON_GLOO),
+        "against-horovod": step_differences(tables, "Horovod"),
         "step-time": step_times(tables),
         "compiled": compiled(tables),
         "fine-tuning": fine_tuning(tables),
@@ -276,7 +276,9 @@ def render(tables: Tables) -> dict[Path, str]:
         name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
     }
     collectives |= {"plot": picture(tables), "idle": idle(tables)}
-    blocks = {PAGE: training, COLLECTIVES_PAGE: collectives, README: {"summary": summary(tables)}}
+    collectives["allreduce-cpu"] = allreduce_cpu(tables)
+    blocks = {PAGE: training, COLLECTIVES_PAGE: collectives}
+    blocks[README] = {"summary": overview.summary(tables)}
     pages = {}
     for path, contents in blocks.items():
         pages[path] = path.read_text(encoding="utf-8")
@@ -285,14 +287,15 @@ def render(tables: Tables) -> dict[Path, str]:
     return pages
 
 
-def publish() -> None:
-    """Updates the pages and their pictures from the saved figures."""
+def publish(changed: Container[str] = (*plot.PANELS, *overview.TABLES)) -> None:
+    """Updates the pages from the saved figures, and the pictures of the ``changed`` tables."""
     tables = load(path_of("comparisons"))
     for path, text in render(tables).items():
         path.write_text(text, encoding="utf-8")
-    if plot.panels(tables):
+    if any(name in changed for name in plot.panels(tables)):
         plot.draw(tables, PLOT)
-    plot.draw_chart(tables, CHART)
+    if overview.has_chart(tables) and any(name in changed for name in overview.TABLES):
+        overview.draw_chart(tables, overview.CHART)
 
 
 if __name__ == "__main__":

@@ -6,9 +6,13 @@ import datetime
 import json
 import os
 import platform
+import re
 import subprocess
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
+
+from benchmarks.goals.paired import Difference, Differences
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
@@ -16,12 +20,20 @@ KIB = 1 << 10
 MIB = 1 << 20
 TRIPS = "round trips"
 ONE_PROCESS = "One process"  # the column of a program that is not distributed
-# The columns of the training steps between hosts, beside "hora" and "Horovod".
+# The columns of the training steps between hosts, beside "hora" (wrap_optimizer) and "Horovod".
 WITHOUT_TLS = "hora without TLS"
+OPTIMIZER = "DistributedOptimizer"
+OPTIMIZER_WITHOUT_TLS = "DistributedOptimizer without TLS"
+HORA_VARIANTS = ("hora", WITHOUT_TLS, OPTIMIZER, OPTIMIZER_WITHOUT_TLS)
+REFERENCE = "earlier hora"  # its training steps use DistributedOptimizer
+REFERENCE_WITHOUT_TLS = "earlier hora without TLS"
 DDP_ON_HORA = "DDP on hora"
 DDP_ON_GLOO = "DDP on Gloo"
 GLOO_FP16 = "Gloo with `fp16_compress_hook`"
 NO_COMMUNICATION = "no communication"
+HOROVOD_ALONE = f"Horovod, {NO_COMMUNICATION}"  # on Horovod's older PyTorch
+HOROVOD_ADJUSTED = "Horovod, adjusted"  # its time for communication, plus this PyTorch's step
+ALLREDUCE_BYTES = 50_000_000  # in the table "allreduce-cpu"
 
 
 @dataclass(frozen=True)
@@ -30,7 +42,19 @@ class Row:
 
     values: dict[str, float]
     unit: str = "s"
-    run: str = ""  # the date, commit and machine
+    run: str = ""  # the date, commit, release and machine
+    differences: Differences = field(default_factory=dict)
+
+    def difference(self, name: str, other: str) -> Difference | None:
+        """Returns the figure of ``name`` minus that of ``other``, if it has an interval."""
+        return self.differences.get(name, {}).get(other)
+
+    @property
+    def origin(self) -> str:
+        """The release and the family of the processor, such as "0.5.0 on Intel Xeon"."""
+        run = re.sub(r"\((R|TM)\)", "", self.run)
+        match = re.search(r"\(hora (.+?)\), on \d+ cores \((.+?)(?: Processor| CPU| @|\))", run)
+        return " on ".join(match.groups()) if match else "of an unknown release"
 
 
 Tables = dict[str, dict[str, Row]]  # by table and case
@@ -65,7 +89,19 @@ def path_of(suite: str) -> Path:
 def load(path: Path) -> Tables:
     """Returns the saved tables, or none if the file does not exist."""
     saved = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-    return {name: {case: Row(**row) for case, row in rows.items()} for name, rows in saved.items()}
+    return {name: {case: _row(row) for case, row in rows.items()} for name, rows in saved.items()}
+
+
+def _row(saved: dict[str, Any]) -> Row:
+    differences = {
+        name: {other: Difference(**each) for other, each in others.items()}
+        for name, others in saved.pop("differences", {}).items()
+    }
+    return Row(**saved, differences=differences)
+
+
+def _saved_fields(item: Row | Difference) -> dict[str, Any]:
+    return {name: value for name, value in vars(item).items() if name != "differences" or value}
 
 
 def save(path: Path, tables: Tables, run: str) -> None:
@@ -75,7 +111,7 @@ def save(path: Path, tables: Tables, run: str) -> None:
         merged.setdefault(name, {}).update({x: replace(row, run=run) for x, row in rows.items()})
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_suffix(".tmp")
-    text = json.dumps(merged, indent=1, ensure_ascii=False, default=asdict)
+    text = json.dumps(merged, indent=1, ensure_ascii=False, default=_saved_fields)
     temporary.write_text(text + "\n", encoding="utf-8")
     temporary.replace(path)
 
@@ -102,10 +138,20 @@ def describe_run() -> str:
         nccl = ".".join(map(str, torch.cuda.nccl.version()))
         gpu = f" and {torch.cuda.get_device_name(0)} (driver {driver_version()}, NCCL {nccl})"
     return (
-        f"{datetime.date.today()} at commit `{commit()}`, on {len(os.sched_getaffinity(0))} cores "
+        f"{datetime.date.today()} at commit `{commit()}` (hora {release()}), "
+        f"on {len(os.sched_getaffinity(0))} cores "
         f"({processor_model()}){gpu} with PyTorch {torch.__version__} "
         f"and Python {platform.python_version()}"
     )
+
+
+def release() -> str:
+    """Returns hora's version, with "+" if the changelog lists later changes."""
+    from hora import __version__
+
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    unreleased = changelog.partition("\n## Unreleased")[2].partition("\n## ")[0]
+    return __version__ + ("+" if unreleased.strip() else "")
 
 
 def commit() -> str:

@@ -5,6 +5,7 @@ Horovod's ranks import this module with Python 3.9 and PyTorch 2.1, and without 
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.cluster.network import sent_bytes
-from benchmarks.goals import models, worker
+from benchmarks.goals import collectives, models, worker
 from benchmarks.goals.worker import Call
 
 DDP_BUCKET_MB = 25  # PyTorch's default
@@ -101,9 +102,12 @@ class _NoUpdate(torch.optim.Optimizer):
         pass
 
 
-def init(library: str) -> None:
+def init(library: str, script: str = "") -> None:
     """Initializes "hora", "horovod", "DDP" on the backend "gloo", or for "" nothing."""
+    global _script  # noqa: PLW0603
+    _script = script
     torch.set_num_threads(1)
+    gc.freeze()  # as in forked ranks, so that a collection takes no longer in Horovod's ranks
     if library == "DDP":
         dist.init_process_group("gloo")
         worker.rank = dist.get_rank()
@@ -115,12 +119,6 @@ def init(library: str) -> None:
             raise AssertionError(f"the default group's backend is a {type(backend).__name__}")
     elif library:
         worker.init(library)
-
-
-def select_script(script: str) -> None:
-    """Selects how the steps that are prepared from now on use hora."""
-    global _script  # noqa: PLW0603
-    _script = script
 
 
 def _update(optimizer: Any) -> None:
@@ -186,6 +184,16 @@ def prepare_real(workload: models.Workload, backend: str = "") -> None:
     _steps[:] = step, lambda: sum(x.detach().double().sum().item() for x in model.parameters())
 
 
+def prepare_allreduce(nbytes: int) -> None:
+    """Selects a step that consists of one blocking allreduce in place."""
+    tensor, _ = collectives.buffers("allreduce", nbytes)
+    if worker.hvd:
+        call = collectives.hvd_call("allreduce", tensor)
+    else:
+        call = collectives.dist_call("all_reduce", tensor, tensor, dist.group.WORLD)
+    _steps[:] = collectives.checked("allreduce", call, tensor, tensor), lambda: tensor.sum().item()
+
+
 def run_at(start: float) -> Sample:
     """Runs a step at ``start`` on the shared clock."""
     sent = sent_bytes()["eth0"]
@@ -201,3 +209,9 @@ def run_at(start: float) -> Sample:
 def checksum() -> float:
     """Checks the last step where possible, and returns a value that all ranks must share."""
     return _steps[1]()
+
+
+def release() -> None:
+    """Frees the step, so that its optimizer does not affect the next row."""
+    _steps.clear()
+    gc.collect()

@@ -207,7 +207,7 @@ class Job:
     def times(self) -> list[float]:
         """Waits for the end of the job, and returns the time that each restart took."""
         status = self._processes[0].wait(_TIMEOUT_S)
-        times = [float(path.read_text()) for path in self.folder.glob("seconds.*")]
+        times = [float(path.read_text()) for path in sorted(self.folder.glob("seconds.*"))]
         # Gloo sometimes aborts a rank of torchrun while the interpreter exits, after the last step.
         if (status and self.uses_hora) or len(times) != self._kills:
             self._fail()
@@ -281,7 +281,8 @@ def main() -> None:
             times = [lose_host(trainer, launcher) for _ in range(args.kills)]
         else:
             times = kill_ranks(trainer, launcher, args.kills)
-        summary = f"{statistics.median(times):.2f} s (median), {max(times):.2f} s (longest)"
+        each = " ".join(f"{seconds:.3f}" for seconds in times)
+        summary = f"{statistics.median(times):.2f} s (median of {each})"
         print(f"{failure}, {trainer}, {launcher}: the next step ended after {summary}", flush=True)
 
 

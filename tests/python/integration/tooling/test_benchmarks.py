@@ -20,10 +20,10 @@ pytest.importorskip("torch")
 from benchmarks.cluster.network import unavailable_reason
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.scaling_goals import FORKED, scaling_on_switch
+from benchmarks.goals.scaling_goals import COMPARED, scaling_on_switch
 
 TIMEOUT_S = 300
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 ROOT = Path(__file__).resolve().parents[4]
 GOALS = [sys.executable, "-m", "benchmarks.goals"]
 ENVIRONMENT = os.environ | {"OMP_NUM_THREADS": "1"}
@@ -103,9 +103,10 @@ def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypat
     if reason := unavailable_reason():
         pytest.skip(reason)
     monkeypatch.setattr(jobs, "launch_horovod", mock.Mock(side_effect=peers.UnavailableError))
-    bench = Bench(is_quick=True)
-    traffic = bench.measure(scaling_on_switch).tables["step-traffic"]["ResNet-50, 4 hosts"].values
-    assert not bench.has_failed and traffic.keys() == FORKED.keys()
+    with Bench(is_quick=True, reference_python=sys.executable) as bench:
+        tables = bench.measure(scaling_on_switch, "ResNet-50").tables
+    (traffic,) = (row.values for row in tables["step-traffic"].values())
+    assert not bench.has_failed and traffic.keys() == set(COMPARED) - {"Horovod"}
     assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import multiprocessing
 import os
 import re
@@ -29,6 +30,8 @@ from benchmarks.goals import (
     jobs,
     models,
     network_goals,
+    overview,
+    paired,
     peers,
     plot,
     recovery_goals,
@@ -36,15 +39,61 @@ from benchmarks.goals import (
     results,
     scaling_goals,
     scaling_steps,
+    step_timing,
     training_steps,
     worker,
 )
-from benchmarks.goals.__main__ import GOALS
+from benchmarks.goals.__main__ import GOALS, parse_arguments
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import Row, format_size
 from benchmarks.gpu.resnet import resnet50
 
-RUN = "2026-01-02 at commit `{}`, on 2 cores (Chip) with PyTorch 2.13.0 and Python 3.11.7"
+RUN = "2026-01-02 at commit `{}` (hora 0.2.0), on 2 cores (Chip) with PyTorch 2.13.0"
+
+
+@pytest.fixture
+def step_seconds(monkeypatch):
+    """Replaces the hosts and the jobs. A library's step takes its entry of the result, or 1 s."""
+    seconds = {}
+
+    def time_steps(_, started, schedule):
+        samples = {name: [seconds.get(name, 1.0)] * schedule.turns for name in started}
+        return step_timing.Steps(samples, samples, samples)
+
+    monkeypatch.setattr(scaling_goals, "time_steps", time_steps)
+    for module, name in (
+        (scaling_goals, "emulated"),
+        (scaling_goals, "start_job"),
+        (step_timing, "start_job"),
+    ):
+        monkeypatch.setattr(
+            module, name, mock.Mock(return_value=contextlib.nullcontext(mock.Mock()))
+        )
+    return seconds
+
+
+def saved(tmp_path, *outcomes):
+    """Returns the tables of the outcomes, after they have been written to a file."""
+    for outcome in outcomes:
+        results.save(tmp_path / "saved.json", outcome.tables, RUN.format("abc1234"))
+    return results.load(tmp_path / "saved.json")
+
+
+@pytest.mark.parametrize(
+    ("degrees", "value"), [(1, 12.706), (2, 4.303), (24, 2.064), (1000, 1.962)]
+)
+def test_critical_values_match_the_table_of_the_t_distribution(degrees, value):
+    assert paired.critical_value(degrees) == pytest.approx(value, abs=0.002)
+
+
+def test_paired_interval_matches_that_of_students_sleep_data():
+    first = [0.7, -1.6, -0.2, -1.2, -0.1, 3.4, 3.7, 0.8, 0.0, 2.0]
+    second = [1.9, 0.8, 1.1, 0.1, -0.1, 4.4, 5.5, 1.6, 4.6, 3.4]
+    difference = paired.difference(first, second)
+    assert (difference.mean, difference.margin) == pytest.approx((-1.58, 0.8799), abs=1e-4)
+    assert difference.in_percent_of(10) == "15.8 ± 8.8% shorter"
+    assert paired.difference(second, first).in_percent_of(10) == "15.8 ± 8.8% longer"
+    assert paired.difference(first, second[::-1]).in_percent_of(10).startswith("tie (-15.8 ± ")
 
 
 def test_sizes_use_the_unit_that_is_exact():
@@ -70,7 +119,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| MLP | 0.75× | 1.50× |" in page
     assert "| `ShardedUpdate`, MLP | 3,000 ms | 6,000 ms | 1,000 ms | 2.0× Gloo |" in page
     assert "| sum |" in page and "| gather, BBR |" in page and "| sum, BBR |" not in page
-    assert f"- {RUN.partition(', on ')[2]}\n" in page and "abc1234" not in page
+    assert f"- hora 0.2.0 on Chip: {RUN.partition(', on ')[2]}\n" in page and "abc1234" not in page
     assert "| Generation |" not in page
     plot.draw(results.load(path), tmp_path / "plot.svg")
     assert all(x in (tmp_path / "plot.svg").read_text() for x in (">broadcast, 1 MiB<", ">MPI<"))
@@ -86,68 +135,147 @@ def test_pages_show_horovod_beside_hora():
     }
     page = "".join(report.render(tables).values())
     assert "| allreduce, 1 MiB | 1,000 ms | 3,000 ms | 2,500 ms | 2.5× Horovod |" in page
-    assert "| BERT | 96% | – | 84% | 85% | – |" in page
+    assert "| BERT | 96% | 84% | 85% |\n" in page
     assert "| hora | 1.00 s | 0.50 s |\n| Horovod | 2.50 s | 0.50 s |" in page
 
 
-def test_chart_and_summary_show_the_same_figures(tmp_path):
-    percent = Row({"hora": 96, "Horovod": 80, "DDP on Gloo": 64}, "%")
-    tables = {"efficiency": dict.fromkeys(plot.CHART_NETWORKS, percent)}
-    tables["restarts"] = {plot.RESTART_CASE: Row({"hora": 1.5, "torchrun": 7.5})}
-    plot.draw_chart(tables, tmp_path / "chart.svg")
+@pytest.mark.parametrize(
+    ("own", "score", "cell"),
+    [
+        (0.9, "faster", "10.0 ± 0.0% shorter"),
+        (1.0, "tied", "tie (+0.0 ± 0.0%)"),
+        (1.2, "slower", "**20.0 ± 0.0% longer**"),
+    ],
+)
+def test_readme_and_chart_follow_the_results(step_seconds, tmp_path, own, score, cell):
+    step_seconds |= {"hora": own, "Horovod": 2.0}
+    goals = {"T1": "ResNet-50, 4", "T2": "", "T9": "", "T11": ""}
+    tables = saved(tmp_path, *(Bench().measure(GOALS[x], row) for x, row in goals.items()))
+    pages = report.render(tables)
+    assert f"Against DDP on Gloo, hora is {score} in 6 of 6 cases." in pages[report.README]
+    assert "Against Horovod, hora is faster in 6 of 6 cases." in pages[report.README]
+    assert f"| Real ResNet-18, 2 hosts, 10 Gbit/s | {cell} |" in pages[report.README]
+    assert f"| ResNet-18, 10 Gbit/s | 1,000 ms | {cell} |" in pages[report.PAGE]
+    overview.draw_chart(tables, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text()
-    assert all(f">{label}<" in chart for label in ("4 %", "20 %", "36 %", "1.5 s", "7.5 s"))
-    readme = report.render(tables)[report.README]
-    assert "5.0 times as fast as torchrun" in readme
-    assert "1.50 times as fast as with DDP" in readme
-    assert "1.20 times as fast as with Horovod" in readme
+    assert f">{own:.2f} s<" in chart and ("ties with hora" in chart) == (own == 1)
+    setups = [call.args[1] for call in scaling_goals.emulated.call_args_list]
+    assert [x.mbit or x.uplink_mbit for x in setups] == [500, 1000, 133, 10_000]
+    assert all(rate in chart for rate in ("500 Mbit/s", "133 Mbit/s", "10 Gbit/s"))
 
 
-def test_saved_figures_support_the_conclusion_of_the_readme():
-    rows = results.load(results.path_of("comparisons"))["efficiency"]
-    for case in plot.CHART_NETWORKS:
-        assert max(plot.CHART_LIBRARIES, key=rows[case].values.get) == "hora"
+@pytest.mark.parametrize(
+    ("times", "sentence", "cell"),
+    [
+        (
+            "1.9 2.0 2.1",
+            "2.0 s, 4.0 times as fast as torchrun",
+            "| 2.0 s | 8.0 s | 4.0× torchrun |",
+        ),
+        ("5.0 7.0 9.0", "7.0 s, which is a tie with torchrun", "| tie with torchrun |"),
+        ("15 16 17", "16.0 s, which is 2.0 times as long", "| **0.50× torchrun** |"),
+    ],
+)
+def test_restart_sentence_follows_the_results(monkeypatch, times, sentence, cell):
+    output = f"(median of {times})\n(median of 8 8 8)"
+    monkeypatch.setattr(recovery_goals, "run_program", lambda *_, **__: output)
+    monkeypatch.setattr(peers, "python_path", mock.Mock())
+    pages = report.render(Bench().measure(GOALS["R2"], overview.RESTART_CASE).tables)
+    assert sentence in pages[report.README] and cell in pages[report.PAGE]
 
 
-def test_method_names_the_rows_of_another_machine():
-    common, rare = (Row({}, run=f"today, on {machine}") for machine in ("one chip", "another chip"))
-    tables = {"mixed": {"a": common, "b": common, "c": common, "d": rare}, "rare": {"e": rare}}
-    assert report.runs(tables).endswith("- one chip\n- another chip: d; the table *rare*")
+@pytest.mark.parametrize(
+    ("seconds", "score"),
+    [
+        ({"T2": 1.2}, "slower in 1 of 1 case"),
+        ({"T2": 1.2, "T11": 0.9}, "faster in 3 of 4 cases and slower in 1"),
+        ({"T2": 1.0, "T9": 0.9, "T11": 1.2}, "faster in 1 of 5 cases, tied in 1 and slower in 3"),
+    ],
+)
+def test_readme_counts_each_verdict(step_seconds, tmp_path, seconds, score):
+    measured = []
+    for goal, own in seconds.items():
+        step_seconds["hora"] = own
+        measured.append(Bench().measure(GOALS[goal], ""))
+    summary = overview.summary(saved(tmp_path, *measured))
+    assert summary.startswith(f"**Against DDP on Gloo, hora is {score}.")
 
 
-def test_slowed_networks_keep_the_proportion_of_step_and_network(monkeypatch):
-    for name in ("emulated", "training_jobs", "time_emulated"):
-        monkeypatch.setattr(scaling_goals, name, mock.MagicMock())
-    setup = network_goals.Setup(delay_ms=10, uplink_mbit=300)
-    scaling_goals.slowed_efficiency(Bench(), setup, mock.Mock(), step_s=2)
-    assert scaling_goals.emulated.call_args.args[1] == network_goals.Setup(
-        delay_ms=30, uplink_mbit=100
-    )
-    assert scaling_goals.time_emulated.call_args.args[3] == 6
+def test_readme_shows_no_row_without_an_interval():
+    row = Row({"hora": 1.0, "DDP on Gloo": 2.0, "torchrun": 2.0})
+    tables = {"step-time": {"ResNet-18, 10 Gbit/s": row}, "restarts": {overview.RESTART_CASE: row}}
+    assert overview.summary(tables) == ""
 
 
-def test_compiled_model_is_compared_with_its_compiled_step_without_communication(monkeypatch):
-    def time_steps(_, started, rounds):
-        local = {name: 1.0 if name.startswith("Eager") else 0.8 for name in started}
-        extra = {name: 0 if name.endswith("no communication") else 0.2 for name in started}
-        return {name: scaling_goals.Step(local[name] + extra[name], 0, 0) for name in started}
-
-    monkeypatch.setattr(scaling_goals, "time_steps", time_steps)
-    for name in ("jobs", "Network", "forked_job"):
-        monkeypatch.setattr(scaling_goals, name, mock.MagicMock())
-    outcome = Bench().measure(GOALS["T10"])
-    assert outcome.status == "MISSED"
-    assert report.compiled(outcome.tables).splitlines()[2:] == [
-        "| Eager | 1.20 s (83%) | 1.20 s (83%) | 1.00 s |",
-        "| `torch.compile(model)` | 1.00 s (80%) | 1.00 s (80%) | 0.80 s |",
-        '| `torch.compile(model, backend="hora")` | 1.00 s (80%) | – | 0.80 s |',
+def test_tables_name_the_release_and_the_processor_of_each_row(monkeypatch):
+    monkeypatch.setattr(results, "processor_model", lambda: "Intel(R) Xeon(R) Processor @ 2.00GHz")
+    monkeypatch.setattr(results, "release", lambda: "0.3.0+")
+    old, new = (Row({"hora": 90}, "%", run) for run in (RUN, results.describe_run()))
+    assert report.efficiency({"efficiency": {"a": old}}).endswith("with hora 0.2.0 on Chip.")
+    assert report.efficiency({"efficiency": {"a": old, "b": new}}).splitlines()[2:] == [
+        "| a | 90% | 0.2.0 on Chip |",
+        "| b | 90% | 0.3.0+ on Intel Xeon |",
     ]
 
 
-def test_every_network_and_the_tied_embeddings_reach_the_page(monkeypatch, tmp_path):
-    percent = {"hora": 96, "Horovod": 61, "DDP on Gloo": 78, "DDP on hora": 87}
+def test_cpu_time_gives_the_rate_of_one_thread(step_seconds):
+    step_seconds |= {"hora": 0.1, "hora without TLS": 0.04, "DDP on Gloo": 0.05}
+    assert report.allreduce_cpu(Bench().measure(GOALS["T3"]).tables).splitlines()[2:5] == [
+        "| hora with TLS | 100 ms | **100.0 ± 0.0% longer** | 4.0 Gbit/s |",
+        "| hora without TLS | 40 ms | 20.0 ± 0.0% shorter | 10.0 Gbit/s |",
+        "| Gloo | 50 ms | – | 8.0 Gbit/s |",
+    ]
+
+
+def test_only_selected_rows_and_libraries_run_and_each_row_is_saved_at_once(step_seconds):
+    bench = Bench(omitted=["Horovod", "DDP on hora"])
+    bench.on_record = mock.Mock(side_effect=KeyboardInterrupt)
+    with pytest.raises(KeyboardInterrupt):
+        bench.measure(GOALS["T1"], "BERT, 6")
+    assert list(bench.on_record.call_args.args[0]["step-time"]) == ["Simulated BERT, 6 hosts"]
+    started = [call.args[2] for call in step_timing.start_job.call_args_list]
+    assert started == [*results.HORA_VARIANTS, "DDP on Gloo"]
+
+
+@pytest.mark.parametrize(("earlier", "status"), [(1.0, "holds"), (0.99, "MISSED")])
+def test_optimizer_must_lose_nothing_against_the_earlier_version(step_seconds, earlier, status):
+    step_seconds["earlier hora"] = earlier
+    assert Bench(reference_python="python").measure(GOALS["T9"]).status == status
+
+
+@pytest.mark.parametrize(
+    ("argument", "message"),
+    [("T11:BERT", "Choose from ResNet-18"), ("H3:x", "as a whole"), ("--turns=1", "at least 2")],
+)
+def test_bad_selection_is_rejected_before_the_first_goal(monkeypatch, capsys, argument, message):
+    monkeypatch.setattr(sys, "argv", ["goals", argument])
+    with pytest.raises(SystemExit):
+        parse_arguments()
+    assert message in capsys.readouterr().err
+
+
+def test_slowed_networks_keep_the_proportion_of_step_and_network():
+    slowed = scaling_goals.slowed(Bench(), network_goals.Setup(delay_ms=10, uplink_mbit=300), 2)
+    assert slowed == (network_goals.Setup(delay_ms=30, uplink_mbit=100), 6)
+
+
+def test_compiled_model_is_compared_with_its_compiled_step_without_communication(step_seconds):
+    step_seconds |= {"Eager, hora": 1.2, "Eager, DDP on Gloo": 1.2}
+    step_seconds["`torch.compile(model)`, no communication"] = 0.8
+    outcome = Bench().measure(GOALS["T10"])
+    assert outcome.status == "MISSED"
+    assert [
+        line.partition(" tie")[0] for line in report.compiled(outcome.tables).splitlines()[2:5]
+    ] == [
+        "| Eager | 1.20 s (83%) | 1.20 s (83%) | 1.00 s |",
+        "| `torch.compile(model)` | 1.00 s (80%) | 1.00 s (80%) | 0.80 s |",
+        '| `torch.compile(model, backend="hora")` | 1.00 s (80%) | 1.00 s (80%) | 0.80 s |',
+    ]
+
+
+def test_every_network_and_the_tied_embeddings_reach_the_page(step_seconds, monkeypatch, tmp_path):
+    step_seconds["hora"] = 3.0
     runs = {"hora": {"seconds": 12.3, "loss": 3.0}, "Gloo": {"seconds": 24.6, "loss": 3.0}}
-    monkeypatch.setattr(scaling_goals, "emulated_efficiency", lambda *_, **__: percent)
     monkeypatch.setattr(network_goals, "fine_tune", lambda network, name, arguments: runs[name])
     monkeypatch.setattr(network_goals, "emulated", lambda *_: contextlib.nullcontext())
     for name in ("require_hosts", "download_model"):
@@ -156,22 +284,32 @@ def test_every_network_and_the_tied_embeddings_reach_the_page(monkeypatch, tmp_p
     for name in ("T7", "T8", "T9", "N8"):
         results.save(path, Bench().measure(GOALS[name]).tables, RUN.format("abc1234"))
     page = report.render(results.load(path))[report.PAGE]
-    for hosts in ("6 distant hosts (40 ms)", "2 hosts of 3 ranks", "2 racks of 4 hosts"):
-        assert f"{hosts} | 96% | – | 61% | 78% | 87% |" in page
-    assert "| Racks | 12,300 ms | 24,600 ms | 2.0× Gloo |" in page
+    for cells in ("(40 ms) | 90% |", "2 hosts of 3 ranks | 22.2% |", "racks of 4 hosts | 83.3% |"):
+        assert cells in page
+    assert "| Racks | 12.3 s | 24.6 s | 2.0× Gloo |" in page
     runs["hora"]["loss"] = 3.1
     assert Bench().measure(GOALS["N8"]).status == "FAILED"
 
 
-@pytest.mark.parametrize("is_distant", [False, True])
-def test_libraries_take_turns_except_on_distant_hosts(monkeypatch, is_distant):
-    started = {name: mock.Mock(**{"call.return_value": [0.0]}) for name in ("hora", "Horovod")}
-    time_step = mock.Mock(return_value=scaling_goals.Step(1, 1, 1))
-    monkeypatch.setattr(scaling_goals, "time_step", time_step)
-    scaling_goals.time_steps(Bench(), started, rounds=3, is_distant=is_distant)
-    is_second_job = [call.args[0] is started["Horovod"] for call in time_step.call_args_list]
-    assert 2 * sum(is_second_job) == len(is_second_job) > 6
-    assert (is_second_job == sorted(is_second_job)) == is_distant
+@pytest.mark.parametrize("untimed", [0, 1])
+def test_libraries_take_turns_in_every_order_and_only_the_last_step_counts(untimed):
+    order = []
+
+    def job(name):
+        def call(function, *_):
+            if function is not scaling_steps.run_at:
+                return [0.0]
+            order.append(name)  # the n-th step of a job takes n seconds on its slowest rank
+            return [scaling_steps.Sample(0, end, 0, 0) for end in (0, order.count(name))]
+
+        return mock.Mock(call=call)
+
+    schedule = step_timing.Schedule(turns=40, warmup_steps=2, untimed_steps=untimed)
+    steps = step_timing.time_steps(Bench(), {name: job(name) for name in "abc"}, schedule)
+    assert steps.seconds["b"] == [2 + (1 + untimed) * turn for turn in range(1, 41)]
+    timed = order[6 + untimed :: 1 + untimed]
+    assert timed == order[6 :: 1 + untimed]
+    assert {tuple(timed[x : x + 3]) for x in range(0, 120, 3)} == set(itertools.permutations("abc"))
 
 
 def test_pages_name_no_goals():
@@ -278,16 +416,17 @@ def test_models_of_the_scaling_goals_have_their_real_sizes():
     assert sizes == [25_557_032, 109_482_240, 11_689_512]
 
 
-def test_efficiency_is_relative_to_the_step_of_the_same_pytorch(monkeypatch):
-    seconds = {"hora": 1.0, "DDP on hora": 1.0, "DDP on Gloo": 1.8, "no communication": 0.9}
-    seconds |= {"Horovod": 4.0, "Horovod, no communication": 3.0}
-    steps = {name: scaling_goals.Step(each, 0, 0) for name, each in seconds.items()}
-    monkeypatch.setattr(scaling_goals, "time_steps", lambda *_, **__: steps)
-    for name in ("jobs", "Network", "training_jobs"):
-        monkeypatch.setattr(scaling_goals, name, mock.MagicMock())
-    outcome = Bench().measure(GOALS["T2"])
+def test_efficiency_is_relative_to_the_step_of_the_same_pytorch(step_seconds):
+    step_seconds |= {"DDP on Gloo": 1.8, "no communication": 0.9}
+    step_seconds |= {"Horovod": 0.8, "Horovod, no communication": 0.6}
+    outcome = Bench(omitted=results.HORA_VARIANTS[1:]).measure(GOALS["T2"])
     (row,) = outcome.tables["efficiency"].values()
-    assert row.values == {"hora": 90, "DDP on hora": 90, "DDP on Gloo": 50, "Horovod": 75}
+    assert row.values == pytest.approx(
+        {"hora": 90, "DDP on hora": 90, "DDP on Gloo": 50, "Horovod": 75}
+    )
+    text = report.step_differences(outcome.tables, "Horovod")
+    assert ") | 800 ms | **25.0 ± 0.0% longer** |" in text
+    assert "), adjusted | 1,100 ms | 9.1 ± 0.0% shorter |" in text
     assert outcome.status == "holds"
 
 

@@ -1,0 +1,171 @@
+"""Lets libraries take turns with a step of scaling_steps.py, on the same emulated hosts.
+
+Each library has its own processes, because a shared allocator would charge it for the page faults
+that another library has caused.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import statistics
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+from benchmarks.cluster.network import Network
+from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks
+from benchmarks.goals import jobs, scaling_steps
+from benchmarks.goals.measure import Bench
+from benchmarks.goals.paired import MIN_TURNS, Samples
+from benchmarks.goals.results import (
+    DDP_ON_GLOO,
+    DDP_ON_HORA,
+    HORA_VARIANTS,
+    HOROVOD_ADJUSTED,
+    HOROVOD_ALONE,
+    NO_COMMUNICATION,
+    OPTIMIZER,
+    OPTIMIZER_WITHOUT_TLS,
+    REFERENCE,
+    REFERENCE_WITHOUT_TLS,
+    WITHOUT_TLS,
+)
+from benchmarks.goals.scaling_steps import SYNCHRONIZED, WRAPPED
+
+
+@dataclass(frozen=True)
+class Library:
+    """How the job of one column starts."""
+
+    api: str  # this and the script are the arguments of scaling_steps.init
+    script: str = ""
+    variables: tuple[tuple[str, str], ...] = ()
+    is_reference: bool = False  # whether the ranks have the earlier version of hora
+    is_horovod: bool = False  # whether they have the interpreter of the real Horovod
+
+
+_PLAINTEXT = (("HORA_DATA_PLANE", "auth"),)
+LIBRARIES = {
+    "hora": Library("hora", WRAPPED),
+    WITHOUT_TLS: Library("hora", WRAPPED, _PLAINTEXT),
+    OPTIMIZER: Library("hora"),
+    OPTIMIZER_WITHOUT_TLS: Library("hora", variables=_PLAINTEXT),
+    SYNCHRONIZED: Library("hora", SYNCHRONIZED),
+    REFERENCE: Library("hora", is_reference=True),
+    REFERENCE_WITHOUT_TLS: Library("hora", variables=_PLAINTEXT, is_reference=True),
+    DDP_ON_HORA: Library("DDP", variables=(("HORA_REPLACE_GLOO", "1"),)),
+    DDP_ON_GLOO: Library("DDP", variables=(("HORA_REPLACE_GLOO", "0"),)),
+    "Horovod": Library("horovod", is_horovod=True),
+    NO_COMMUNICATION: Library(""),
+    HOROVOD_ALONE: Library("", is_horovod=True),
+}
+# The libraries whose differences are recorded.
+PAIRS = [
+    *itertools.product(HORA_VARIANTS, (DDP_ON_GLOO, "Horovod", HOROVOD_ADJUSTED)),
+    *itertools.product((DDP_ON_HORA, REFERENCE, REFERENCE_WITHOUT_TLS), (DDP_ON_GLOO,)),
+    *itertools.product(("hora",), (OPTIMIZER, SYNCHRONIZED, DDP_ON_HORA)),
+    *itertools.product(("hora", OPTIMIZER), (REFERENCE,)),
+    *itertools.product((WITHOUT_TLS, OPTIMIZER_WITHOUT_TLS), (REFERENCE_WITHOUT_TLS,)),
+]
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The steps of each library. It has one timed step per turn."""
+
+    turns: int
+    warmup_steps: int = 2  # before the first turn; DDP rebuilds its buckets in the second step
+    untimed_steps: int = 0  # directly before each timed step
+    pause_s: float = 0.02  # before a step, so that all ranks start it together
+
+
+@dataclass(frozen=True)
+class Steps:
+    """The timed steps. CPU time and bytes are means over the ranks."""
+
+    seconds: Samples  # from the start of the first rank until all ranks have finished
+    cpu_s: Samples
+    megabytes: Samples
+
+
+@contextmanager
+def start_job(
+    bench: Bench, network: Network, name: str, ranks_per_host: int = 1, divides_cores: bool = False
+) -> Iterator[Ranks]:
+    """Yields the initialized job of one of ``LIBRARIES``."""
+    library = LIBRARIES[name]
+    if library.is_horovod:
+        ranks = jobs.launch_horovod(
+            network, ranks_per_host=ranks_per_host, divides_cores=divides_cores
+        )
+    else:
+        ranks = fork_ranks(
+            network,
+            [ranks_per_host] * len(network.names),
+            jobs.QUIET | {"HORA_RACKS": network.racks()} | dict(library.variables),
+            divides_cores=divides_cores,
+            timeout_s=600,
+            parent=bench.reference_parent() if library.is_reference else None,
+        )
+    with ranks as job:
+        job.call(scaling_steps.init, library.api, library.script)
+        yield job
+
+
+@contextmanager
+def start_jobs(
+    bench: Bench,
+    network: Network,
+    names: Iterable[str],
+    *,
+    ranks_per_host: int = 1,
+    divides_cores: bool = False,
+) -> Iterator[dict[str, Ranks]]:
+    """Yields an initialized job for each library that is available and not omitted."""
+    omitted = set(bench.omitted)
+    if "Horovod" in omitted:
+        omitted.add(HOROVOD_ALONE)
+    if REFERENCE in omitted or not bench.reference_python:
+        omitted |= {REFERENCE, REFERENCE_WITHOUT_TLS}
+    started = {}
+    with ExitStack() as stack:
+        for name in (name for name in names if name not in omitted):
+            job = start_job(bench, network, name, ranks_per_host, divides_cores)
+            if LIBRARIES[name].is_horovod:
+                with bench.part():
+                    started[name] = stack.enter_context(job)
+            else:
+                started[name] = stack.enter_context(job)
+        yield started
+
+
+def time_steps(bench: Bench, started: dict[str, Ranks], schedule: Schedule) -> Steps:
+    """Lets the jobs take turns with their prepared step, checks the results and frees the step.
+
+    Each turn has a random order, so that no library always has the same position or predecessor.
+    """
+
+    def run(name: str) -> list[scaling_steps.Sample]:
+        return started[name].call(scaling_steps.run_at, time.monotonic() + schedule.pause_s)
+
+    if bench.is_quick:
+        schedule = Schedule(MIN_TURNS, warmup_steps=0)
+    for name, _ in itertools.product(started, range(schedule.warmup_steps)):
+        run(name)
+    steps = Steps(*({name: [] for name in started} for _ in range(3)))
+    generator = random.Random(0)
+    for _ in range(bench.turns or schedule.turns):
+        for name in generator.sample(list(started), len(started)):
+            for _ in range(schedule.untimed_steps):
+                run(name)
+            ranks = run(name)
+            steps.seconds[name].append(max(x.end for x in ranks) - min(x.start for x in ranks))
+            steps.cpu_s[name].append(statistics.fmean(x.cpu_s for x in ranks))
+            steps.megabytes[name].append(statistics.fmean(x.sent_bytes for x in ranks) / 1e6)
+    for name, job in started.items():
+        if NO_COMMUNICATION not in name and len(set(job.call(scaling_steps.checksum))) > 1:
+            raise JobError(f"the ranks of {name} have different parameters")
+        job.call(scaling_steps.release)
+    return steps
