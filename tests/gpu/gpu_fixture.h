@@ -12,6 +12,7 @@
 
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/cuda/device_memory.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 
@@ -38,7 +39,7 @@ class GpuTest : public testing::Test {
     Expect(gpu_->Await(**event, Soon()));
   }
 
-  static void Expect(const Status& status) { ASSERT_TRUE(status.ok()) << status.message(); }
+  static void Expect(const Status& status) { ASSERT_OK(status); }
 
   // Copies `bytes` to a new device buffer.
   std::byte* Upload(const std::vector<std::byte>& bytes) {

@@ -9,12 +9,13 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/result.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
 
 TEST(Status, IsOkByDefault) {
-  EXPECT_TRUE(Status().ok());
+  EXPECT_OK(Status());
   EXPECT_EQ(Status(), Status::Ok());
   EXPECT_EQ(Status().ToString(), "OK");
 }

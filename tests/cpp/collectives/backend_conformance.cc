@@ -2,6 +2,7 @@
 
 #include "collectives/result_checker.h"
 #include "hora/collectives/adasum.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -227,7 +228,7 @@ std::vector<Status> BackendGroup::Run(const Body& body) {
 }
 
 void BackendGroup::RunOk(const Body& body) {
-  for (const Status& status : Run(body)) EXPECT_TRUE(status.ok()) << status.ToString();
+  for (const Status& status : Run(body)) EXPECT_OK(status);
 }
 
 void BackendGroup::Retune(const Tuning& tuning) {

@@ -104,6 +104,20 @@ TEST(CollectiveRunnerBits, DoNotDependOnSizePositionOrAlgorithm) {
   }
 }
 
+TEST(CollectiveRunnerBits, HalvedAllreduceEqualsASmallOne) {
+  for (const HostSizes& hosts : {EqualHosts(2), HostSizes{3, 2}}) {
+    Group group(hosts, Jitter(1));
+    for (const DType dtype : {DType::kFloat32, DType::kFloat16, DType::kBFloat16}) {
+      const ReduceSpec spec{dtype, ReduceOp::kAverage, 0.3, 1.7, group.size()};
+      const std::vector<Words> patterns = RandomPatterns(group.size(), dtype);
+      const Words result = ReducePatterns(group, spec, patterns);
+      GroupCall halved = WithOperands(Allreduce(group.size(), 600'000), spec, patterns);
+      for (Words& expected : halved.expected) RepeatPattern(result, 0, expected);
+      group.Check(std::move(halved));
+    }
+  }
+}
+
 // Adds the operands of one rack as the manual describes it.
 Words ReduceByHalves(const ReduceSpec& spec, const std::vector<Words>& patterns) {
   if (patterns.size() <= 3) return ReduceInRankOrder(spec, patterns);

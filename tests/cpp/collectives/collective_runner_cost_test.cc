@@ -148,6 +148,16 @@ TEST(CollectiveRunnerCost, TwoHostsAllreduceInOneStep) {
   }
 }
 
+TEST(CollectiveRunnerCost, TwoHostsHalveALargeAllreduceWithoutMoreTraffic) {
+  for (const HostSizes& sizes : {EqualHosts(2), EqualHosts(2, 3), {4, 1}}) {
+    Group group(sizes);
+    const std::size_t count = 2 * kMiB / 4;
+    const SimulatedTraffic traffic = group.Check(Allreduce(group.size(), count));
+    EXPECT_EQ(traffic.steps, 2);
+    EXPECT_EQ(BusiestHost(traffic, count), 1.0);
+  }
+}
+
 TEST(CollectiveRunnerCost, BlocksReachEachHostOnce) {
   for (const HostSizes& sizes : {EqualHosts(16), EqualHosts(4, 4), EqualHosts(48)}) {
     Group group(sizes);
@@ -183,7 +193,7 @@ TEST(CollectiveRunnerCost, AlgorithmsShareTheirPeers) {
 
 TEST(CollectiveRunnerCost, ChunksAndCallsShareTheirSteps) {
   Group group(EqualHosts(2));
-  EXPECT_EQ(group.Check(Allreduce(2, 16 * kMiB / 4)).steps, 1);
+  EXPECT_EQ(group.Check(Allreduce(2, 16 * kMiB / 4)).steps, 2);
   group.network().ResetTraffic();
   std::vector<GroupCall> calls;
   for (int i = 0; i < 100; ++i) calls.push_back(Allreduce(2, 10'000));

@@ -80,6 +80,7 @@ TEST(CollectiveRunner, ComputesAllOperationsOnBothSidesOfEachThreshold) {
         kSmallBufferBytes, kSmallLevelBytes / (hosts.size() - 1), kMinChunkMessageBytes,
         2 * slices * kMinChunkMessageBytes};
     if (slices <= 3) thresholds.push_back(kPipelineChunks * slices * kMaxChunkMessageBytes);
+    if (hosts.size() == 2) thresholds.push_back(kHalvedAllreduceBytes);
     for (const std::uint64_t bytes : thresholds) {
       for (const std::size_t count : {bytes / 4 - 1, bytes / 4, bytes / 4 + 1}) {
         SCOPED_TRACE(testing::PrintToString(hosts));
@@ -256,7 +257,7 @@ TEST(CollectiveRunner, CallWithAnotherSignatureNeverWritesAndCanBeRestarted) {
 
 TEST(CollectiveRunner, CancelLetsTheCallsBehindItRun) {
   Group group(EqualHosts(2), Jitter(1));
-  GroupCall stalled = Allreduce(2, 20 * kMiB / 4);
+  GroupCall stalled = Allreduce(2, 40 * kMiB / 4);  // its first step sends one half
   GroupCall next = Allreduce(2, 100'000);
   group.StartOn(0, stalled, 0);
   const std::uint64_t operation = group.Start(next);

@@ -2,6 +2,7 @@
 #include <latch>
 
 #include "collectives/plugin_ranks.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -58,7 +59,7 @@ TEST_P(GlooPluginOfTwo, ReducesLargeBuffers) {
       }
       return status;
     });
-    for (const Status& status : statuses) EXPECT_TRUE(status.ok()) << status.ToString();
+    for (const Status& status : statuses) EXPECT_OK(status);
   }
 }
 

@@ -32,6 +32,10 @@ class CountingTransport final : public Transport {
       sent += bytes.size();
       inner->Send(peer, tag, std::move(bytes), id);
     }
+    void SendBorrowed(int peer, const MessageTag& tag, ByteStream bytes,
+                      std::uint64_t id) override {
+      Send(peer, tag, std::move(bytes), id);
+    }
     void Receive(int peer, const MessageTag& tag, ByteStream into, std::uint64_t id) override {
       inner->Receive(peer, tag, std::move(into), id);
     }

@@ -13,6 +13,7 @@
 #include "hora/base/format.h"
 #include "hora/collectives/p2p/network_stream.h"
 #include "hora/collectives/p2p/shm_stream.h"
+#include "support/status_assertions.h"
 #include "support/two_hosts.h"
 
 namespace hora {
@@ -60,7 +61,7 @@ class Mailboxes {
   void ProgressUntilIdle() {
     const auto has_work = [](const auto& box) { return box->NeedsAttention(); };
     while (std::ranges::any_of(boxes_, has_work)) {
-      for (const auto& box : boxes_) ASSERT_TRUE(box->Progress().ok());
+      for (const auto& box : boxes_) ASSERT_OK(box->Progress());
     }
   }
 
@@ -248,7 +249,7 @@ TEST(Mailbox, SizeMismatchFailsOnlyThatReceive) {
   EXPECT_EQ(wrong.status.message(),
             "size mismatch: rank 0 sent 100000 bytes with tag 7, but the receive tensor on rank 1 "
             "has 16 bytes; both tensors must have the same shape and dtype");
-  EXPECT_TRUE(good.status.ok());
+  EXPECT_OK(good.status);
   EXPECT_EQ(right, sent);
 }
 
@@ -335,7 +336,7 @@ TEST(Mailbox, TransfersBetweenHosts) {
       while (!send.is_done || !receive.is_done) {
         bell.SleepUnless([&] { return box.NeedsAttention(); }, Sleep::kWaiting,
                          In(std::chrono::seconds(20)));
-        ASSERT_TRUE(box.Progress().ok());
+        ASSERT_OK(box.Progress());
       }
       EXPECT_EQ(got, Sample(count, other));
     }

@@ -7,6 +7,7 @@
 #include <optional>
 
 #include "collectives/plugin_ranks.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -115,7 +116,7 @@ class MpiRanks : public testing::Test {
   static void ReportResult() {
     if (HasFailure()) return;
     FileStore store(std::getenv(kStoreVariable));
-    EXPECT_TRUE(store.Set("passed/" + std::to_string(Rank()), "1").ok());
+    EXPECT_OK(store.Set("passed/" + std::to_string(Rank()), "1"));
   }
 
   Plugin plugin_;

@@ -3,6 +3,7 @@
 
 #include "collectives/nccl_ranks.h"
 #include "collectives/nccl_single_rank.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -71,7 +72,7 @@ TEST(NcclBackend, IsStreamOrderedAndDoesNotCopySingleTensor) {
   // sequential calls work, because Execute does not wait for peers
   for (int rank : group.ranks()) {
     values[rank].assign(1000, static_cast<float>(3 * rank));
-    EXPECT_TRUE(enqueue(rank).ok());
+    EXPECT_OK(enqueue(rank));
   }
   EXPECT_EQ(values[0][0], 0);
   EXPECT_EQ(values[1][0], 3);
@@ -127,11 +128,11 @@ TEST(NcclBackend, RestoresCurrentDevice) {
   std::thread caller([&] {  // the current device is thread-local
     NcclSingleRank group(device, FakeNccl());
     ASSERT_TRUE(group.is_valid());
-    ASSERT_TRUE(device->MakeCurrent(1).ok());
+    ASSERT_OK(device->MakeCurrent(1));
     float value = 1;
     const ByteStream stream({std::as_writable_bytes(std::span(&value, 1))});
     CollectiveCall call = AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), 1, stream, stream);
-    EXPECT_TRUE(group.backend(0).Execute(call).ok());
+    EXPECT_OK(group.backend(0).Execute(call));
     EXPECT_EQ(current(), 1);
   });
   caller.join();
@@ -229,7 +230,7 @@ TEST_F(NcclMemory, OutgrownBuffersAreDeregisteredAndFreedIfMemoryIsShort) {
   NcclRanks group = SingleRankWith({});
   group.device().LimitMemory(6000);
   for (const auto& [elements, buffers] : {std::pair{10u, 1}, {1000u, 2}, {1100u, 1}}) {
-    EXPECT_TRUE(Allreduce(group, elements).ok());
+    EXPECT_OK(Allreduce(group, elements));
     EXPECT_EQ(FakeNcclControls().allocations, buffers);
     EXPECT_EQ(FakeNcclControls().registrations, buffers);
   }
@@ -245,7 +246,7 @@ TEST_F(NcclMemory, ReclaimsMemoryBeforeFailing) {
   device = &group.device();
   device->LimitMemory(100);
   const Status status = Allreduce(group, 1000);
-  EXPECT_TRUE(status.ok()) << status.message();
+  EXPECT_OK(status);
   EXPECT_EQ(reclaim_calls, 1);
 }
 

@@ -1,5 +1,6 @@
 // Tests creation, calls, splits and registrations. nccl_handle_test.cc covers shutdown.
 #include "collectives/nccl_fixtures.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -11,7 +12,7 @@ TEST_F(NcclCommunicatorTest, CreateWaitsWhileNcclIsInProgress) {
   for (auto& future : CreateAsync({OptionsOf(0, 2), OptionsOf(1, 2)})) {
     const CreateResult created = future.get();
     ASSERT_TRUE(created) << created.error().ToString();
-    EXPECT_TRUE((*created)->Check().ok());
+    EXPECT_OK((*created)->Check());
   }
   EXPECT_EQ(aborts(), 0);
 }
@@ -89,11 +90,11 @@ TEST_F(NcclGroupTest, EnqueueWaitsUntilNcclAcceptsCall) {
   control_.polls = 300;
   CreateGroup(2);
   for (int i = 0; i < 3; ++i) {  // TearDown checks that no call overlapped a pending one
-    EXPECT_TRUE(EnqueueSum(0).ok());
-    EXPECT_TRUE(EnqueueSum(1).ok());
+    EXPECT_OK(EnqueueSum(0));
+    EXPECT_OK(EnqueueSum(1));
   }
-  EXPECT_TRUE(AwaitStream(0).ok());
-  EXPECT_TRUE(AwaitStream(1).ok());
+  EXPECT_OK(AwaitStream(0));
+  EXPECT_OK(AwaitStream(1));
   EXPECT_EQ(values_, (std::vector<float>{8, 8}));
 }
 
@@ -120,9 +121,9 @@ TEST_F(NcclGroupTest, FailedCallEndsNcclGroup) {
   streams_.clear();
   CreateGroup(1);
   const int operations = control_.operations;
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   EXPECT_EQ(control_.operations, operations + 1);
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
 }
 
 TEST_F(NcclGroupTest, CheckDetectsAsyncErrorAndUnblocksStream) {
@@ -131,25 +132,25 @@ TEST_F(NcclGroupTest, CheckDetectsAsyncErrorAndUnblocksStream) {
   control_.faults.fail_async_at = 1;
   control_.faults.failure = nccl::Result::kRemoteError;
   device_->Hold(streams_[1].get());  // otherwise Enqueue itself could report the error
-  EXPECT_TRUE(EnqueueSum(0).ok());
-  EXPECT_TRUE(EnqueueSum(1).ok());
+  EXPECT_OK(EnqueueSum(0));
+  EXPECT_OK(EnqueueSum(1));
   device_->Release(streams_[1].get());
   ExpectError(AwaitFailure(1), StatusCode::kPeerFailed,
               {"rank 9 ", "asynchronous error: remote process exited", "check the other ranks"});
-  EXPECT_TRUE(AwaitStream(1).ok());
-  EXPECT_TRUE(ranks_[0]->Check().ok()) << "NCCL reports nothing on this rank";
+  EXPECT_OK(AwaitStream(1));
+  EXPECT_OK(ranks_[0]->Check()) << "NCCL reports nothing on this rank";
   peer_died_ = true;
   ExpectError(AwaitFailure(0), StatusCode::kPeerFailed, {"rank 7 ", "aborted: rank 13 has died"});
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
 }
 
 TEST_F(NcclGroupTest, AbortUnblocksHungStream) {
   CreateGroup(1);
   control_.faults.hang_at = 1;
-  EXPECT_TRUE(EnqueueSum(0).ok());
-  EXPECT_TRUE(ranks_[0]->Check().ok());
+  EXPECT_OK(EnqueueSum(0));
+  EXPECT_OK(ranks_[0]->Check());
   std::jthread([&] { ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long")); }).join();
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
   const Status status = ranks_[0]->Check();
   ExpectError(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
   ranks_[0]->Abort(Error(StatusCode::kShutDown, "again"));
@@ -201,7 +202,7 @@ TEST_F(NcclGroupTest, RegistrationLastsWhileHandleIsHeld) {
   control_.faults.registration = true;
   ExpectError(ranks_[0]->Register(memory.data(), 64).error(), StatusCode::kResource,
               {"rank 7 ", "cannot register 64 bytes: invalid usage"});
-  EXPECT_TRUE(ranks_[0]->Check().ok()) << "the caller decides whether to abort";
+  EXPECT_OK(ranks_[0]->Check()) << "the caller decides whether to abort";
 }
 
 TEST_F(NcclGroupTest, RegistrationCanBeReleasedAfterShutdown) {

@@ -1,5 +1,6 @@
 // Tests the call thread and the shutdown of a communicator, including NCCL calls that never return.
 #include "collectives/nccl_fixtures.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -8,8 +9,8 @@ namespace {
 
 TEST_F(NcclGroupTest, ShutdownIsGracefulWithoutFaults) {
   CreateGroup(2);
-  EXPECT_TRUE(EnqueueSum(0).ok());
-  EXPECT_TRUE(EnqueueSum(1).ok());
+  EXPECT_OK(EnqueueSum(0));
+  EXPECT_OK(EnqueueSum(1));
   ranks_.clear();  // waits for the streams
   EXPECT_EQ(values_, (std::vector<float>{2, 2}));
   EXPECT_EQ(aborts(), 0);
@@ -19,21 +20,21 @@ TEST_F(NcclGroupTest, ShutdownTimeoutAborts) {
   shutdown_timeout_ = kShort;
   CreateGroup(1);
   control_.faults.hang_at = 1;
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   ranks_.clear();
   EXPECT_TRUE(HaveAborted(1));
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
 }
 
 TEST_F(NcclGroupTest, ShutdownErrorAborts) {
   CreateGroup(1);
   control_.faults.fail_async_at = 1;
   device_->Hold(streams_[0].get());
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   device_->Release(streams_[0].get());
   ranks_.clear();
   EXPECT_TRUE(HaveAborted(1));
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
 }
 
 // NCCL does not finalize while a CUDA graph still references the communicator.
@@ -41,7 +42,7 @@ TEST_F(NcclGroupTest, ShutdownWithLiveGraphTimesOut) {
   shutdown_timeout_ = kShort;
   CreateGroup(1);
   device_->BeginCapture(streams_[0].get());
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   const Result<SimulatedGraph> graph = device_->EndCapture(streams_[0].get());
   ASSERT_TRUE(graph) << graph.error().ToString();
   ranks_.clear();
@@ -59,9 +60,9 @@ TEST_F(NcclBlockingTest, LaunchesNeitherPollNorStartThreads) {
   control_.polls = 3;  // a non-blocking communicator would need that many queries per launch
   CreateGroup(1);
   const int queries = control_.queries;
-  for (int i = 0; i < 100; ++i) EXPECT_TRUE(EnqueueSum(0).ok());
+  for (int i = 0; i < 100; ++i) EXPECT_OK(EnqueueSum(0));
   EXPECT_EQ(control_.queries, queries);
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
   ranks_.clear();
   EXPECT_EQ(threads_, 1);
   EXPECT_EQ(aborts(), 0);
@@ -72,14 +73,14 @@ TEST_F(NcclBlockingTest, DeadRankInterruptsBlockedLaunchAndUnblocksStream) {
   control_.faults.hang_at = 1;
   control_.faults.block_at = 2;
   const int operations = control_.operations;
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   auto call_result = std::async(std::launch::async, [&] { return EnqueueSum(0); });
   EXPECT_TRUE(Eventually([&] { return control_.operations == operations + 2; }));
-  EXPECT_TRUE(ranks_[0]->Check().ok()) << "Check does not block";
+  EXPECT_OK(ranks_[0]->Check()) << "Check does not block";
   const int device_selections = threads_;
   peer_died_ = true;
   ExpectError(call_result.get(), StatusCode::kPeerFailed, {"rank 13 has died"});
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
   EXPECT_TRUE(HaveAborted(1));
   EXPECT_EQ(threads_, device_selections) << "any CUDA call may block until the abort";
 }
@@ -87,10 +88,10 @@ TEST_F(NcclBlockingTest, DeadRankInterruptsBlockedLaunchAndUnblocksStream) {
 TEST_F(NcclBlockingTest, DeadRankUnblocksStreamWithoutACaller) {
   CreateGroup(1);
   control_.faults.hang_at = 1;
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   peer_died_ = true;
   EXPECT_TRUE(HaveAborted(1));
-  EXPECT_TRUE(AwaitStream(0).ok());
+  EXPECT_OK(AwaitStream(0));
 }
 
 TEST_F(NcclBlockingTest, BlockedCreationIsAbandoned) {
@@ -118,7 +119,7 @@ TEST_F(NcclHungTeardownTest, HungAbortFailsImmediatelyAndLeaksCommunicator) {
   CreateGroup(1);
   control_.faults.hang_at = 1;
   control_.faults.end.abort_hangs = true;
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
   const Status status = ranks_[0]->Check();
   ExpectError(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
@@ -127,7 +128,7 @@ TEST_F(NcclHungTeardownTest, HungAbortFailsImmediatelyAndLeaksCommunicator) {
   ranks_.clear();
   EXPECT_EQ(control_.communicators, 1);
   control_.faults.end.abort_hangs = false;
-  EXPECT_TRUE(AwaitStream(0).ok()) << "a late abort still unblocks the stream";
+  EXPECT_OK(AwaitStream(0)) << "a late abort still unblocks the stream";
 }
 
 TEST_F(NcclHungTeardownTest, EnqueueErrorIsReportedDespiteHungAbort) {
@@ -142,7 +143,7 @@ TEST_F(NcclHungTeardownTest, AsyncErrorIsReportedDespiteHungAbort) {
   control_.faults.fail_async_at = 1;
   control_.faults.end.abort_hangs = true;
   device_->Hold(streams_[0].get());
-  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_OK(EnqueueSum(0));
   device_->Release(streams_[0].get());
   ExpectError(AwaitFailure(0), StatusCode::kPeerFailed, {"asynchronous error"});
 }

@@ -5,6 +5,7 @@
 
 #include "collectives/nccl_ranks.h"
 #include "support/forked_child.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -114,8 +115,8 @@ TEST(NcclProcesses, KilledPeerIsDetected) {
   ForkedChild peer([&] {
     OwnRank own(1, pipe);
     float value = 2;
-    EXPECT_TRUE(Sum(own, 1, value).ok());
-    EXPECT_TRUE(own.Await().ok());
+    EXPECT_OK(Sum(own, 1, value));
+    EXPECT_OK(own.Await());
     EXPECT_EQ(value, 3);
     summed.Give();
     while (true) pause();
@@ -129,13 +130,13 @@ TEST(NcclProcesses, KilledPeerIsDetected) {
                : Status::Ok();
   });
   float value = 1;
-  EXPECT_TRUE(Sum(own, 0, value).ok());
+  EXPECT_OK(Sum(own, 0, value));
   summed.Take();
-  EXPECT_TRUE(own.Await().ok());
+  EXPECT_OK(own.Await());
   EXPECT_EQ(value, 3);
 
-  EXPECT_TRUE(Sum(own, 0, value).ok());  // the peer never joins this call
-  EXPECT_TRUE(own.backend(0).backend().Check().ok());
+  EXPECT_OK(Sum(own, 0, value));  // the peer never joins this call
+  EXPECT_OK(own.backend(0).backend().Check());
   peer.Kill();
   Status status;
   const TimePoint deadline = SteadyClock::Instance().Now() + kNcclTimeout;
@@ -145,7 +146,7 @@ TEST(NcclProcesses, KilledPeerIsDetected) {
   EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
   EXPECT_NE(status.message().find("rank 1 was killed by signal 9"), std::string::npos)
       << status.message();
-  EXPECT_TRUE(own.Await().ok()) << "the stream still hangs";
+  EXPECT_OK(own.Await()) << "the stream still hangs";
 }
 
 }  // namespace

@@ -5,6 +5,7 @@
 
 #include "collectives/tcp_ranks.h"
 #include "hora/base/int_math.h"
+#include "support/reset_connection.h"
 
 namespace hora {
 namespace {
@@ -57,6 +58,37 @@ TEST(NetworkBackendExtended, ConformsInALargeGroup) {
   const Conformance large{.in_rank_order = true, .edges = {20 * kKiB}};
   ExpectAllgathers(group, large);
   ExpectAlltoalls(group, large);
+}
+
+// A repair reads the tensors themselves, which the call overwrites and the caller then frees.
+TEST(NetworkBackend, LargeSumsInPlaceSurviveResets) {
+  for (const int size : {2, 4}) {
+    Random random(1);
+    int resets_left = 0;
+    const auto reset = [&] {
+      --resets_left;
+      ResetAConnection(random);
+      return Status::Ok();
+    };
+    TcpRanks group(size, SecurityMode::kTls, [&](EndpointWaiterOptions& options) {
+      if (options.rank != 0) return;
+      options.preemption = {[&] { return resets_left > 0 && random() % 4 == 0; }, reset};
+    });
+    group.RunOk([&](int rank, CollectiveBackend& backend) {
+      for (int step = 0; step < 8; ++step) {
+        if (rank == 0 && step > 0) resets_left = 2;
+        std::vector<float> values(kMiB), expected(kMiB);
+        for (std::size_t i = 0; i < values.size(); ++i) {
+          values[i] = static_cast<float>((i + step) * (rank + 1));
+          expected[i] = static_cast<float>((i + step) * size * (size + 1) / 2);
+        }
+        CollectiveCall call = InPlaceSum(values, size);
+        if (Status status = backend.Execute(call); !status.ok()) return status;
+        EXPECT_TRUE(values == expected) << "rank " << rank << " of " << size << ", step " << step;
+      }
+      return Status::Ok();
+    });
+  }
 }
 
 TEST(NetworkBackend, ReducesBatchOfManySmallTensors) {

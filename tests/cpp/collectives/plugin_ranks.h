@@ -10,6 +10,7 @@
 #include "collectives/tcp_ranks.h"
 #include "hora/collectives/plugin/plugin_backend.h"
 #include "support/memory_store.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 
@@ -36,7 +37,7 @@ class PluginRanks final : public BackendGroup {
       });
     }
     threads.clear();
-    for (const Status& status : statuses_) EXPECT_TRUE(status.ok()) << status.ToString();
+    for (const Status& status : statuses_) EXPECT_OK(status);
     if (plugin.functions->uses_links != 0 && complete()) ConnectLinks(timeout);
   }
 

@@ -12,6 +12,7 @@
 
 #include "hora/collectives/shm/shm_backend.h"
 #include "support/random_bytes.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 
@@ -55,7 +56,7 @@ class ShmGroup {
   }
 
   void RunOk(const Body& body) {
-    for (const Status& status : Run(body)) EXPECT_TRUE(status.ok()) << status.ToString();
+    for (const Status& status : Run(body)) EXPECT_OK(status);
   }
 
  private:

@@ -1,6 +1,7 @@
 // Tests that collectives give the same bits with any number of threads.
 #include "collectives/operands.h"
 #include "collectives/shm_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -28,8 +29,7 @@ class ShmThreads : public ::testing::Test {
     for (int rank = 0; rank < kThreadedRanks; ++rank) {
       threads.emplace_back([&, rank] {
         SegmentedBuffer input(operands_[rank], 40, 2, rank);
-        body(rank, input,
-             [&](CollectiveCall call) { EXPECT_TRUE(backends_[rank]->Execute(call).ok()); });
+        body(rank, input, [&](CollectiveCall call) { EXPECT_OK(backends_[rank]->Execute(call)); });
       });
     }
   }

@@ -14,6 +14,7 @@
 
 #include "hora/collectives/network/collective_runner.h"
 #include "support/simulated_network.h"
+#include "support/status_assertions.h"
 
 namespace hora::simulated {
 
@@ -262,8 +263,7 @@ class Group {
     for (int rank = 0; rank < size(); ++rank) {
       const std::vector<FinishedCall> calls = std::exchange(finished(rank), {});
       ASSERT_EQ(calls.size(), count) << "rank " << rank;
-      for (const FinishedCall& call : calls)
-        ASSERT_TRUE(call.status.ok()) << call.status.ToString();
+      for (const FinishedCall& call : calls) ASSERT_OK(call.status);
     }
     ASSERT_EQ(network_.unmatched(), 0u);
   }

@@ -3,6 +3,7 @@
 
 #include "collectives/staged_ranks.h"
 #include "hora/collectives/adasum.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -83,7 +84,7 @@ class StagedChunks : public testing::Test {
     call.params.kind = kind;
     call.params.root_rank = 0;
     const Status status = group.backend(0).Execute(call);
-    EXPECT_TRUE(status.ok()) << status.ToString();
+    EXPECT_OK(status);
     launches_ = group.device().launches();
     if (in_place) return sizes;
     Bytes negated = contents;
@@ -141,7 +142,7 @@ TEST(StagedBackend, ForwardsBarrierAndDoesNotRetuneInner) {
   group.Retune({.chunk_bytes = 12345});
   EXPECT_EQ(seen, std::vector<std::uint64_t>{12345});  // by DeviceRank, once
   CollectiveCall barrier{.params = {.kind = OpKind::kBarrier}};
-  EXPECT_TRUE(group.backend(0).Execute(barrier).ok());
+  EXPECT_OK(group.backend(0).Execute(barrier));
 }
 
 TEST(StagedBackend, RetainsPinnedMemoryOfAtMostTwoOperations) {

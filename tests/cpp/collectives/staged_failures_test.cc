@@ -4,6 +4,7 @@
 
 #include "collectives/staged_ranks.h"
 #include "support/deadline.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -41,8 +42,8 @@ class OneRank {
 
   void AwaitStream() {
     const DeviceEvent end = device_->CreateEvent(0).value();
-    EXPECT_TRUE(device_->Record(end, stream()).ok());
-    EXPECT_TRUE(device_->Await(end, std::chrono::steady_clock::now() + kLongTimeout).ok());
+    EXPECT_OK(device_->Record(end, stream()));
+    EXPECT_OK(device_->Await(end, std::chrono::steady_clock::now() + kLongTimeout));
     device_->Destroy(end);
   }
 
@@ -80,7 +81,7 @@ TEST(StagedOrder, ReadsInputAfterEarlierStreamWork) {
   const Bytes late = SomeBytes(3 * kStagedChunk);
   Bytes input(late.size()), output(late.size());
   rank.device().Hold(rank.stream());
-  ASSERT_TRUE(rank.device().Copy(input.data(), late.data(), late.size(), rank.stream()).ok());
+  ASSERT_OK(rank.device().Copy(input.data(), late.data(), late.size(), rank.stream()));
   auto executed = std::async(std::launch::async, [&] {
     CollectiveCall call =
         AllreduceCall(Params(DType::kUInt8, ReduceOp::kSum), 1, ByteStream({std::span(input)}),
@@ -89,7 +90,7 @@ TEST(StagedOrder, ReadsInputAfterEarlierStreamWork) {
   });
   EXPECT_TRUE(waits.try_acquire_for(kLongTimeout)) << "Execute does not wait for the stream";
   rank.device().Release(rank.stream());
-  EXPECT_TRUE(executed.get().ok());
+  EXPECT_OK(executed.get());
   rank.AwaitStream();
   EXPECT_TRUE(output == late);
 }
@@ -111,11 +112,11 @@ TEST(StagedOrder, WritesOutputInStreamOrder) {
   });
   SimulatedDevice& device = rank.device();
   device.Hold(rank.stream());
-  ASSERT_TRUE(device.Copy(before.data(), received.data(), sent.size(), rank.stream()).ok());
+  ASSERT_OK(device.Copy(before.data(), received.data(), sent.size(), rank.stream()));
   CollectiveCall call = BroadcastCall(0, 2, ByteStream(), ByteStream({std::span(received)}));
-  EXPECT_TRUE(rank.Execute(call).ok());
-  ASSERT_TRUE(device.Copy(after.data(), received.data(), sent.size(), rank.stream()).ok());
-  EXPECT_TRUE(root_result.get().ok());
+  EXPECT_OK(rank.Execute(call));
+  ASSERT_OK(device.Copy(after.data(), received.data(), sent.size(), rank.stream()));
+  EXPECT_OK(root_result.get());
   EXPECT_TRUE(received == Bytes(sent.size())) << "the stream is held";
   device.Release(rank.stream());
   rank.AwaitStream();
@@ -170,7 +171,7 @@ TEST(StagedFailures, WaitYieldsToUrgentWork) {
   rank_pointer = &rank;
   SegmentedBuffer in(SomeBytes(100), 2, 1, 1), out(Bytes(100), 1, 1, 1);
   rank.device().Hold(rank.stream());
-  EXPECT_TRUE(rank.Execute(OpKind::kAllreduce, in, out).ok());
+  EXPECT_OK(rank.Execute(OpKind::kAllreduce, in, out));
   EXPECT_EQ(yields, 1);
   rank.AwaitStream();
   EXPECT_TRUE(out.Contents() == in.Contents());

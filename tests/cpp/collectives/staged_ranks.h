@@ -11,6 +11,7 @@
 #include "collectives/tcp_ranks.h"
 #include "hora/collectives/staged/staged_backend.h"
 #include "simulated_device/simulated_device.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 
@@ -82,7 +83,7 @@ class DeviceMirror {
     auto found = mirrors_.find(key);
     if (found == mirrors_.end()) {
       std::byte* const copy = device_.AllocateDevice(0, host.size()).value();
-      EXPECT_TRUE(device_.Copy(copy, host.data(), host.size(), stream_).ok());
+      EXPECT_OK(device_.Copy(copy, host.data(), host.size(), stream_));
       found = mirrors_.emplace(key, std::span(copy, host.size())).first;
     }
     return found->second;

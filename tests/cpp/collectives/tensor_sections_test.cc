@@ -9,6 +9,7 @@
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -119,7 +120,7 @@ class CodecHosts {
     for (const std::size_t tensor : batch) call.tensor_bytes.push_back(values[rank][tensor].size());
     if (params.compression.feedback) call.residuals = stream_of(residuals[rank]);
     const Status status = backends_[rank]->Execute(call);
-    EXPECT_TRUE(status.ok()) << status.message();
+    EXPECT_OK(status);
   }
 
   const std::vector<std::size_t> sizes_;

@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include "support/status_assertions.h"
 #include "support/two_hosts.h"
 
 namespace hora {
@@ -15,14 +16,14 @@ TEST(NetworkLink, FramesArriveInOrderAndWakeTheReceiver) {
     if (self.rank == 1) {
       for (std::size_t i = 0; i < kFrames; ++i) {
         const std::vector<std::byte> frame(i * i, static_cast<std::byte>(i));
-        ASSERT_TRUE(link.Send(frame, true).ok());
+        ASSERT_OK(link.Send(frame, true));
         while (!link.IsDrained()) YieldCore();
       }
     }
     std::vector<std::byte> frame;
     for (std::size_t i = 0; self.rank == 0 && i < kFrames; ++i) {
       while (!link.Receive(frame)) {
-        ASSERT_TRUE(link.status().ok());
+        ASSERT_OK(link.status());
         bell.SleepUnless([&] { return link.NeedsAttention(); }, Sleep::kWaiting,
                          In(std::chrono::seconds(20)));
         ASSERT_TRUE(link.NeedsAttention());

@@ -13,6 +13,7 @@
 #include "control/allocation_count.h"
 #include "hora/wire/serialization.h"
 #include "support/forked_child.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -62,13 +63,13 @@ TEST(ShmLink, KeepsOrderAndContentsBothWays) {
 TEST(ShmLink, NeedsAttentionOnlyWhenProgressIsPossible) {
   Edge edge;
   std::vector<std::byte> frame;
-  ASSERT_TRUE(edge.parent->Send(Frame(10, 1), false).ok());
+  ASSERT_OK(edge.parent->Send(Frame(10, 1), false));
   EXPECT_TRUE(edge.child->NeedsAttention());
   EXPECT_FALSE(edge.parent->NeedsAttention());
   EXPECT_TRUE(edge.child->Receive(frame));
   EXPECT_FALSE(edge.child->NeedsAttention());
 
-  ASSERT_TRUE(edge.parent->Send(Frame(2 * kControlRingBytes, 1), false).ok());
+  ASSERT_OK(edge.parent->Send(Frame(2 * kControlRingBytes, 1), false));
   EXPECT_FALSE(edge.parent->NeedsAttention()) << "it can do nothing: the ring is full";
   EXPECT_FALSE(edge.child->Receive(frame));
   EXPECT_TRUE(edge.parent->NeedsAttention()) << "the ring has space again";
@@ -118,7 +119,7 @@ TEST(ShmLink, TwoProcessesFloodEachOther) {
 // An urgent frame wakes an idle neighbor even if only a later Flush completes it.
 TEST(ShmLink, UrgentFrameWakesAnIdleNeighbor) {
   Edge edge;
-  ASSERT_TRUE(edge.parent->Send(Frame(kControlRingBytes + 10, 1), true).ok());
+  ASSERT_OK(edge.parent->Send(Frame(kControlRingBytes + 10, 1), true));
   std::vector<std::byte> frame;
   EXPECT_FALSE(edge.child->Receive(frame));
   WakeReason reason{};

@@ -9,6 +9,7 @@
 #include <string>
 
 #include "hora/cuda/device_guard.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -143,7 +144,7 @@ TEST_F(CudaRuntimeTest, DeviceGuardRestoresThePreviousDevice) {
   fake.current = 0;
   {
     const DeviceGuard other(**runtime, 1);
-    EXPECT_TRUE(other.status().ok());
+    EXPECT_OK(other.status());
     EXPECT_EQ(fake.current, 1);
     const DeviceGuard same(**runtime, 1);
     EXPECT_EQ(fake.switches, 1);  // it is current already
@@ -166,7 +167,7 @@ TEST_F(CudaRuntimeTest, ForwardsArgumentsToThePlugin) {
   EXPECT_EQ((*runtime)->GetProperties(1)->name, "fake 1");
   const SegmentCopy segments[] = {{nullptr, nullptr, 3}, {nullptr, nullptr, 4}};
   const ElementCopy element{.dtype = DType::kBFloat16, .scale = 0.5, .divisor = 3};
-  EXPECT_TRUE((*runtime)->CopyMany(segments, element, {}).ok());
+  EXPECT_OK((*runtime)->CopyMany(segments, element, {}));
   EXPECT_EQ(fake.elements, 7u);
   EXPECT_EQ(fake.element.dtype, static_cast<std::uint8_t>(DType::kBFloat16));
   EXPECT_EQ(fake.element.bytes, 2);
@@ -193,7 +194,7 @@ TEST_F(CudaRuntimeTest, AwaitsAnEventUntilTheDeadline) {
   ASSERT_TRUE(runtime);
   const TimePoint now = SteadyClock::Instance().Now();
   fake.polls_until_done = 50;
-  EXPECT_TRUE((*runtime)->Await({}, now + std::chrono::seconds(60)).ok());
+  EXPECT_OK((*runtime)->Await({}, now + std::chrono::seconds(60)));
   fake.polls_until_done = 1'000'000'000;
   EXPECT_EQ((*runtime)->Await({}, now).code(), StatusCode::kTimeout);
   fake.code = 700;

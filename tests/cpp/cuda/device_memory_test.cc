@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "simulated_device/simulated_device.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -65,8 +66,8 @@ TEST_F(DeviceMemoryTest, EventsOutliveTheirPool) {
   EventPool::Lease lease = pool->Take().value();
   ASSERT_TRUE(stream);
   pool.reset();
-  EXPECT_TRUE(device_->Record(*lease, stream->get()).ok());
-  EXPECT_TRUE(device_->Await(*lease, Soon()).ok());
+  EXPECT_OK(device_->Record(*lease, stream->get()));
+  EXPECT_OK(device_->Await(*lease, Soon()));
   lease.reset();
 }
 

@@ -6,6 +6,7 @@
 #include "hora/cuda/capture_mode_guard.h"
 #include "hora/cuda/device_memory.h"
 #include "simulated_device/simulated_device.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -19,8 +20,8 @@ class SimulatedCaptureTest : public testing::Test {
   }
   void Await(const OwnedStream& stream) {
     const EventPool::Lease end = NewEvent();
-    EXPECT_TRUE(device_->Record(*end, stream.get()).ok());
-    EXPECT_TRUE(device_->Await(*end, Soon()).ok());
+    EXPECT_OK(device_->Record(*end, stream.get()));
+    EXPECT_OK(device_->Await(*end, Soon()));
   }
   static TimePoint Soon() { return SteadyClock::Instance().Now() + std::chrono::seconds(30); }
 
@@ -32,7 +33,7 @@ class SimulatedCaptureTest : public testing::Test {
 TEST_F(SimulatedCaptureTest, RunsNothingBeforeItIsReplayed) {
   const OwnedStream stream = NewStream(), other = NewStream();
   device_->BeginCapture(stream.get());
-  EXPECT_TRUE(Put(&b_, &a_, stream).ok());
+  EXPECT_OK(Put(&b_, &a_, stream));
   const Result<SimulatedGraph> graph = device_->EndCapture(stream.get());
   ASSERT_TRUE(graph) << graph.error().ToString();
   Await(stream);
@@ -49,19 +50,19 @@ TEST_F(SimulatedCaptureTest, WaitingForAnEventJoinsTheCapture) {
   const OwnedStream stream = NewStream(), side = NewStream();
   const EventPool::Lease begin = NewEvent(), end = NewEvent();
   device_->BeginCapture(stream.get());
-  EXPECT_TRUE(Put(&b_, &a_, stream).ok());
-  EXPECT_TRUE(device_->Record(*begin, stream.get()).ok());
-  EXPECT_TRUE(device_->Wait(side.get(), *begin).ok());
-  EXPECT_TRUE(Put(&c_, &b_, side).ok());
-  EXPECT_TRUE(device_->Record(*end, side.get()).ok());
-  EXPECT_TRUE(device_->Wait(stream.get(), *end).ok());
+  EXPECT_OK(Put(&b_, &a_, stream));
+  EXPECT_OK(device_->Record(*begin, stream.get()));
+  EXPECT_OK(device_->Wait(side.get(), *begin));
+  EXPECT_OK(Put(&c_, &b_, side));
+  EXPECT_OK(device_->Record(*end, side.get()));
+  EXPECT_OK(device_->Wait(stream.get(), *end));
   const Result<SimulatedGraph> graph = device_->EndCapture(stream.get());
   ASSERT_TRUE(graph) << graph.error().ToString();
   EXPECT_EQ(c_, std::byte{3});
   device_->Replay(*graph, stream.get());
   Await(stream);
   EXPECT_EQ(c_, std::byte{1});
-  EXPECT_TRUE(Put(&a_, &b_, side).ok());  // `side` is no longer captured
+  EXPECT_OK(Put(&a_, &b_, side));  // `side` is no longer captured
   Await(side);
 }
 
@@ -69,9 +70,9 @@ TEST_F(SimulatedCaptureTest, FailsIfAForkedStreamIsNotJoined) {
   const OwnedStream stream = NewStream(), side = NewStream();
   const EventPool::Lease begin = NewEvent();
   device_->BeginCapture(stream.get());
-  EXPECT_TRUE(device_->Record(*begin, stream.get()).ok());
-  EXPECT_TRUE(device_->Wait(side.get(), *begin).ok());
-  EXPECT_TRUE(Put(&c_, &b_, side).ok());
+  EXPECT_OK(device_->Record(*begin, stream.get()));
+  EXPECT_OK(device_->Wait(side.get(), *begin));
+  EXPECT_OK(Put(&c_, &b_, side));
   EXPECT_FALSE(device_->EndCapture(stream.get()));
 }
 
@@ -80,22 +81,22 @@ TEST_F(SimulatedCaptureTest, FailsIfTheHostQueriesACapturedEvent) {
   const EventPool::Lease event = NewEvent();
   for (const bool waits : {true, false}) {
     device_->BeginCapture(stream.get());
-    EXPECT_TRUE(device_->Record(*event, stream.get()).ok());
+    EXPECT_OK(device_->Record(*event, stream.get()));
     const Status status = waits ? device_->Await(*event, Soon()) : device_->IsDone(*event).error();
     EXPECT_EQ(status.code(), StatusCode::kResource);
     EXPECT_FALSE(device_->EndCapture(stream.get()));
   }
   EXPECT_FALSE(device_->IsDone(*event)) << "it was recorded in a capture";
-  EXPECT_TRUE(device_->Record(*event, stream.get()).ok());
-  EXPECT_TRUE(device_->Await(*event, Soon()).ok());
+  EXPECT_OK(device_->Record(*event, stream.get()));
+  EXPECT_OK(device_->Await(*event, Soon()));
 }
 
 TEST_F(SimulatedCaptureTest, FailsIfAStreamWaitsForAnOutsideEvent) {
   const OwnedStream stream = NewStream(), outside = NewStream();
   const EventPool::Lease event = NewEvent();
   device_->BeginCapture(stream.get());
-  EXPECT_TRUE(device_->Wait(stream.get(), *event).ok()) << "the event was never recorded";
-  EXPECT_TRUE(device_->Record(*event, outside.get()).ok());
+  EXPECT_OK(device_->Wait(stream.get(), *event)) << "the event was never recorded";
+  EXPECT_OK(device_->Record(*event, outside.get()));
   EXPECT_EQ(device_->Wait(stream.get(), *event).code(), StatusCode::kResource);
   EXPECT_FALSE(device_->EndCapture(stream.get()));
 }
@@ -107,8 +108,8 @@ TEST_F(SimulatedCaptureTest, IsCapturingReportsEveryCapturedStream) {
   device_->BeginCapture(stream.get());
   EXPECT_TRUE(*device_->IsCapturing(stream.get()));
   EXPECT_FALSE(*device_->IsCapturing(side.get()));
-  EXPECT_TRUE(device_->Record(*event, stream.get()).ok());
-  EXPECT_TRUE(device_->Wait(side.get(), *event).ok());
+  EXPECT_OK(device_->Record(*event, stream.get()));
+  EXPECT_OK(device_->Wait(side.get(), *event));
   EXPECT_TRUE(*device_->IsCapturing(side.get()));
   EXPECT_TRUE(device_->EndCapture(stream.get()));
   EXPECT_FALSE(*device_->IsCapturing(stream.get()) || *device_->IsCapturing(side.get()));

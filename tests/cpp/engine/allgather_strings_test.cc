@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include "collectives/shm_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -17,7 +18,7 @@ TEST(AllgatherStringsOnLane, ReturnsEveryRanksStringAndTruncatesLongOnes) {
     EXPECT_EQ(*gathered, (std::vector<std::string>{"", std::string("a\0b", 3), "too"}));
     return Status::Ok();
   });
-  for (const Status& status : statuses) EXPECT_TRUE(status.ok()) << status.ToString();
+  for (const Status& status : statuses) EXPECT_OK(status);
 }
 
 }  // namespace

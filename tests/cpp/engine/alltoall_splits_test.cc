@@ -5,6 +5,7 @@
 #include <limits>
 
 #include "collectives/shm_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -22,7 +23,7 @@ TEST(SizesOfEqualSplits, BuildsTheTableOnlyOnRequest) {
   const AlltoallSizes sizes = SizesOfEqualSplits(splits, 2, /*needs_table=*/true);
   EXPECT_EQ(sizes.received_rows, splits);
   EXPECT_EQ(sizes.table, (std::vector<std::uint64_t>{2, 2, 2, 0, 0, 0, 6, 6, 6}));
-  EXPECT_TRUE(sizes.rejection.ok());
+  EXPECT_OK(sizes.rejection);
   EXPECT_TRUE(SizesOfEqualSplits(splits, 2, /*needs_table=*/false).table.empty());
   EXPECT_EQ(SizesOfEqualSplits(splits, std::uint64_t{1} << 62, false).rejection.code(),
             StatusCode::kMismatch);
@@ -39,7 +40,7 @@ TEST(ExchangeSplitTable, GivesEveryRankAllSplits) {
               (std::vector<std::int64_t>{10 * rank, 10 * rank + 1, 10 * rank + 2}));
     return sizes->rejection;
   });
-  for (const Status& status : statuses) EXPECT_TRUE(status.ok()) << status.ToString();
+  for (const Status& status : statuses) EXPECT_OK(status);
 }
 
 TEST(ExchangeSplitTable, RejectsNegativeAndOverflowingRowsOnAllRanks) {

@@ -14,6 +14,7 @@
 #include "hora/engine/job_config.h"
 #include "hora/engine/process_set.h"
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -85,7 +86,7 @@ class Lanes : public ::testing::Test {
 
   void TearDown() override {
     std::vector<std::jthread> leaving;
-    for (auto& set : sets_) leaving.emplace_back([&set] { EXPECT_TRUE(set->Leave().ok()); });
+    for (auto& set : sets_) leaving.emplace_back([&set] { EXPECT_OK(set->Leave()); });
   }
 
   std::shared_ptr<Handle> Allreduce(int rank, const std::string& name, std::vector<float>& values,
@@ -103,7 +104,7 @@ class Lanes : public ::testing::Test {
     entry.handle = std::make_shared<Handle>(name);
     auto handle = entry.handle;
     const Status status = set(rank).Submit(std::move(entry), will_wait);
-    EXPECT_TRUE(status.ok()) << status.ToString();
+    EXPECT_OK(status);
     return handle;
   }
 
@@ -130,16 +131,16 @@ TEST_F(Lanes, ASmallOperationOvertakesALargeOne) {
     const auto slow = Allreduce(1, "large", large[1]);
     held.AwaitReached();  // this rank's background thread is now in the batch
     const auto quick = Allreduce(1, "small", small[1], 0, true);
-    EXPECT_TRUE(Wait(1, *quick).ok());
+    EXPECT_OK(Wait(1, *quick));
     EXPECT_FALSE(slow->done());
     held.Open();
-    EXPECT_TRUE(Wait(1, *slow).ok());
+    EXPECT_OK(Wait(1, *slow));
   });
   // A single thread: while it waits for the large operation, it must also run the small one.
   const auto slow = Allreduce(0, "large", large[0]);
   const auto quick = Allreduce(0, "small", small[0]);
-  EXPECT_TRUE(Wait(0, *slow).ok());
-  EXPECT_TRUE(Wait(0, *quick).ok());
+  EXPECT_OK(Wait(0, *slow));
+  EXPECT_OK(Wait(0, *quick));
   other.join();
   EXPECT_EQ(large[0], std::vector<float>(kLarge, 2.0f));
   EXPECT_EQ(small[1], std::vector<float>(kSmall, 4.0f));
@@ -158,15 +159,15 @@ TEST_F(Lanes, PriorityOverridesSize) {
     const auto slow = Allreduce(1, "large", large[1], -1);  // small, but low priority
     held.AwaitReached();
     const auto quick = Allreduce(1, "urgent", urgent[1], 1, true);
-    EXPECT_TRUE(Wait(1, *quick).ok());
+    EXPECT_OK(Wait(1, *quick));
     EXPECT_FALSE(slow->done());
     held.Open();
-    EXPECT_TRUE(Wait(1, *slow).ok());
+    EXPECT_OK(Wait(1, *slow));
   });
   const auto slow = Allreduce(0, "large", large[0], -1);
   const auto quick = Allreduce(0, "urgent", urgent[0], 1);
-  EXPECT_TRUE(Wait(0, *slow).ok());
-  EXPECT_TRUE(Wait(0, *quick).ok());
+  EXPECT_OK(Wait(0, *slow));
+  EXPECT_OK(Wait(0, *quick));
   other.join();
   EXPECT_EQ(urgent[0], std::vector<float>(kLarge, 4.0f));
 }
@@ -177,7 +178,7 @@ TEST_F(Lanes, OperationsOfOneAgreementRunByPriority) {
   Make({&held});
   std::vector<std::vector<float>> values(5, std::vector<float>(kSmall, 1.0f));
   const auto first = Allreduce(0, "first", values[0], 1, true);
-  std::jthread waiter([&] { EXPECT_TRUE(Wait(0, *first).ok()); });
+  std::jthread waiter([&] { EXPECT_OK(Wait(0, *first)); });
   held.AwaitReached();  // the next submissions form one agreement
   std::vector<std::shared_ptr<Handle>> handles;
   int number = 1;
@@ -199,10 +200,10 @@ TEST_F(Lanes, OperationsOfOneAgreementRunByPriority) {
     entry.input = entry.output = view;
     entry.handle = std::make_shared<Handle>(name);
     handles.push_back(entry.handle);
-    ASSERT_TRUE(set(0).Submit(std::move(entry), /*will_wait=*/true).ok());
+    ASSERT_OK(set(0).Submit(std::move(entry), /*will_wait=*/true));
   }
   held.Open();
-  for (const auto& handle : handles) EXPECT_TRUE(Wait(0, *handle).ok());
+  for (const auto& handle : handles) EXPECT_OK(Wait(0, *handle));
   EXPECT_EQ(held.batches(),
             (std::vector<std::string>{"first", "priority 3", "priority 2", "priority 1"}));
 }
@@ -218,7 +219,7 @@ TEST_F(Lanes, BulkOperationsOfDifferentPrioritiesAreNotFused) {
                             Allreduce(0, "also low", values[3], -2),
                             Allreduce(0, "middle", values[4], -1)};
   held.Open();
-  for (const auto& handle : handles) EXPECT_TRUE(Wait(0, *handle).ok());
+  for (const auto& handle : handles) EXPECT_OK(Wait(0, *handle));
   EXPECT_EQ(held.batches(), (std::vector<std::string>{"first", "high", "middle", "low"}));
 }
 
@@ -274,7 +275,7 @@ TEST(LanesOfEngines, RandomMixturesAreExact) {
       }
       std::ranges::shuffle(order, own);
       for (const int i : order) {
-        ASSERT_TRUE(self.Wait(handles[static_cast<std::size_t>(i)]).ok());
+        ASSERT_OK(self.Wait(handles[static_cast<std::size_t>(i)]));
         const auto& tensor = values[static_cast<std::size_t>(i)];
         ASSERT_EQ(std::ranges::count(tensor, static_cast<float>(3 + 3 * i)),
                   static_cast<std::ptrdiff_t>(tensor.size()));
@@ -297,7 +298,7 @@ TEST(BulkLane, NotifiesWhenItStopsWithWorkLeft) {
   bool is_free = false;
   int calls = 0;
   const auto stops_on_second_call = [&] { return ++calls > 1; };
-  EXPECT_TRUE(lane.Run(stops_on_second_call, [&] { is_free = lane.needs_runner(); }).ok());
+  EXPECT_OK(lane.Run(stops_on_second_call, [&] { is_free = lane.needs_runner(); }));
   EXPECT_TRUE(is_free);
 }
 

@@ -4,6 +4,7 @@
 #include <thread>
 
 #include "engine/device_job.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -40,12 +41,12 @@ TEST_P(Capture, CollectivesDoNotInvalidateAnotherThreadsCapture) {
       RankContext gpu = self.OnDevice();
       std::vector<float> values(100, 1.0f), rows(10, static_cast<float>(self.rank()));
       std::vector<std::vector<float>> group(3, std::vector<float>(10, 1.0f));
-      EXPECT_TRUE(gpu.Wait(gpu.Allreduce("sum", values)).ok());
+      EXPECT_OK(gpu.Wait(gpu.Allreduce("sum", values)));
       EXPECT_EQ(values[99], 2.0f);
-      EXPECT_TRUE(gpu.Wait(gpu.GroupedAllreduce("group", group)).ok());
+      EXPECT_OK(gpu.Wait(gpu.GroupedAllreduce("group", group)));
       const auto gathered = gpu.Allgather("rows", rows);
       const Status status = gpu.Wait(gathered);
-      ASSERT_TRUE(status.ok()) << status.ToString();
+      ASSERT_OK(status);
       EXPECT_EQ(FloatsOf(*gathered->gathered().front())[10], 1.0f);
     }).join();
     const Result<SimulatedGraph> graph = job.device().EndCapture(captured.get());

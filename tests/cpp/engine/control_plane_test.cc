@@ -6,6 +6,7 @@
 
 #include "hora/base/check.h"
 #include "hora/wire/serialization.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -59,7 +60,7 @@ class ControlPlaneTest : public ::testing::Test {
 
 TEST_F(ControlPlaneTest, SendsEachMessageToItsNeighbor) {
   const std::vector<NegotiatorActions::Outgoing> outgoing{{2, StallProbe{"x", 1}, true}};
-  EXPECT_TRUE(plane_.Send(outgoing).ok());
+  EXPECT_OK(plane_.Send(outgoing));
   EXPECT_TRUE(parent_.sent.empty());
   ASSERT_EQ(child_.sent.size(), 1u);
   EXPECT_TRUE(Decode(child_.sent[0]));

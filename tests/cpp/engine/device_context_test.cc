@@ -9,6 +9,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "simulated_device/simulated_device.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -24,8 +25,8 @@ std::shared_ptr<SimulatedDevice> Devices(int count) {
 TEST(DeviceContext, KeepsTheFirstSelectedGpu) {
   DeviceContext device(3, 0, 0, OpenerOf(Devices(2)));
   EXPECT_FALSE(device.index());
-  EXPECT_TRUE(device.Select(1).ok());
-  EXPECT_TRUE(device.Select(1).ok());
+  EXPECT_OK(device.Select(1));
+  EXPECT_OK(device.Select(1));
   EXPECT_EQ(device.index(), 1);
   EXPECT_EQ(device.SelectedOrDefault().value(), 1);
 
@@ -83,13 +84,13 @@ TEST(DeviceContext, CachesTheErrorOfOpeningTheRuntime) {
 TEST(DeviceContext, RecordsAnEventOnAStream) {
   const auto devices = Devices(2);
   DeviceContext device(0, 0, 0, OpenerOf(devices));
-  ASSERT_TRUE(device.Select(1).ok());
+  ASSERT_OK(device.Select(1));
   const OwnedStream stream = OwnedStream::Create(devices, 1, false).value();
   devices->Hold(stream.get());
   const EventPool::Lease mark = device.Mark(stream.get()).value();
   EXPECT_FALSE(devices->IsDone(*mark).value());
   devices->Release(stream.get());
-  EXPECT_TRUE(devices->Await(*mark, SteadyClock::Instance().Now() + std::chrono::seconds(60)).ok());
+  EXPECT_OK(devices->Await(*mark, SteadyClock::Instance().Now() + std::chrono::seconds(60)));
 }
 
 TEST(DeviceContext, AllocatesOutputsWithTheInstalledAllocator) {
@@ -120,7 +121,7 @@ TEST(DeviceContext, EmptiesTheAllocatorCacheOfTheSelectedGpu) {
   device.SetAllocator({}, [&](int index) { asked = index; });
   device.EmptyAllocatorCache();
   EXPECT_EQ(asked, -1) << "no device has been used yet";
-  ASSERT_TRUE(device.Select(1).ok());
+  ASSERT_OK(device.Select(1));
   device.EmptyAllocatorCache();
   EXPECT_EQ(asked, 1);
 }

@@ -8,6 +8,7 @@
 #include "engine/device_job.h"
 #include "hora/base/format.h"
 #include "support/awaiting.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -56,7 +57,7 @@ TEST_F(DeviceFailures, OperationCancelledByAnAbortCarriesAnEvent) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f), more(10, 1.0f);
-    EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("hangs", values)).ok());
+    EXPECT_OK(gpu.WaitForHandle(gpu.Allreduce("hangs", values)));
     const bool is_late = self.rank() == 1;  // so this is never agreed
     const auto handle = is_late ? nullptr : gpu.Allreduce("late", more);
     EXPECT_FALSE(RunUntilFailure(self).ok());
@@ -83,11 +84,11 @@ TEST_F(DeviceFailures, HangingAbortDoesNotDelayTheError) {
     RankContext gpu = self.OnDevice(stream.Mark(self));
     std::vector<float> values(10, 1.0f);
     const auto handle = gpu.Allreduce("gpu", values);
-    EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
+    EXPECT_OK(gpu.WaitForHandle(handle)) << handle->status().ToString();
     all_submitted.arrive_and_wait();
     stream.Release();
     ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
-    EXPECT_TRUE(self.engine().Shutdown().ok()) << "the GPU resources are leaked";
+    EXPECT_OK(self.engine().Shutdown()) << "the GPU resources are leaked";
     if (self.rank() == 1) FakeNccl().faults.Clear();
     gpu.WaitForDevice(*handle);
   });
@@ -103,11 +104,11 @@ TEST_F(DeviceFailures, RemovingASetFreesItsGpuResources) {
     RankContext member = self.In(id);  // keeps the set alive, as handles do
     RankContext gpu = member.OnDevice();
     std::vector<std::vector<float>> group(2, std::vector<float>(1000, 1.0f));
-    EXPECT_TRUE(gpu.Wait(gpu.GroupedAllreduce("packed", group)).ok());
+    EXPECT_OK(gpu.Wait(gpu.GroupedAllreduce("packed", group)));
     EXPECT_GT(FakeNccl().communicators, 0);
     EXPECT_GT(FakeNccl().allocations, 0);
     self.RemoveSet(id);
-    EXPECT_TRUE(self.Wait(self.Barrier("both")).ok());
+    EXPECT_OK(self.Wait(self.Barrier("both")));
     EXPECT_EQ(FakeNccl().communicators, 0);
     EXPECT_EQ(FakeNccl().allocations, 0);
     EXPECT_EQ(job.device().allocated_device(), 0u);
@@ -134,7 +135,7 @@ TEST_F(DeviceFailures, LeaveTimesOutOnAStuckThreadAndCanBeRetried) {
     EXPECT_FALSE(handle->done()) << "its memory is in use";
     EXPECT_EQ(self.Allreduce("late", rows)->status().code(), StatusCode::kShutDown);
     released.count_down();
-    EXPECT_TRUE(self.set().Leave().ok()) << "the thread has returned";
+    EXPECT_OK(self.set().Leave()) << "the thread has returned";
     EXPECT_EQ(handle->status().code(), StatusCode::kShutDown) << handle->status().ToString();
   });
 }

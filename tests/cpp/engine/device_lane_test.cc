@@ -9,6 +9,7 @@
 #include "engine/device_job.h"
 #include "hora/base/format.h"
 #include "support/awaiting.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -26,10 +27,8 @@ std::span<std::byte> BytesOf(std::vector<float>& values) {
 
 void Fill(SimulatedDevice& device, std::vector<float>& values, const float& value,
           DeviceStream stream) {
-  ASSERT_TRUE(
-      device
-          .Fill(BytesOf(values).data(), std::as_bytes(std::span(&value, 1)), values.size(), stream)
-          .ok());
+  ASSERT_OK(device.Fill(BytesOf(values).data(), std::as_bytes(std::span(&value, 1)), values.size(),
+                        stream));
 }
 
 class DeviceLaneTest : public ::testing::Test {
@@ -61,11 +60,11 @@ TEST_F(DeviceLaneTest, HandlesAreDoneBeforeTheDeviceIs) {
     Fill(job.device(), values, 3.0f, stream.get());
     RankContext gpu = self.OnDevice(stream.Mark(self));
     const auto handle = gpu.Allreduce("gpu", values);
-    ASSERT_TRUE(gpu.WaitForHandle(handle).ok());
+    ASSERT_OK(gpu.WaitForHandle(handle));
     ASSERT_NE(handle->outcome().on_device, nullptr);
     EXPECT_FALSE(job.device().IsDone(*handle->outcome().on_device).value());
     std::vector<float> cpu(10, 1.0f);
-    EXPECT_TRUE(self.Wait(self.Allreduce("cpu", cpu)).ok()) << "nothing waits for the device";
+    EXPECT_OK(self.Wait(self.Allreduce("cpu", cpu))) << "nothing waits for the device";
     EXPECT_FALSE(job.device().IsDone(*handle->outcome().on_device).value());
     EXPECT_EQ(values[0], 99.0f) << "was touched before it was ready";
     stream.Release();
@@ -84,10 +83,10 @@ TEST_F(DeviceLaneTest, StagesNothingBeforeItIsReady) {
     RankContext gpu = self.OnDevice(stream.Mark(self));
     const auto handle = gpu.Allreduce("gpu", values);
     std::vector<float> cpu(10, 1.0f);
-    EXPECT_TRUE(self.Wait(self.Allreduce("cpu", cpu)).ok()) << "the staged operation yields";
+    EXPECT_OK(self.Wait(self.Allreduce("cpu", cpu))) << "the staged operation yields";
     EXPECT_FALSE(handle->done());
     stream.Release();
-    EXPECT_TRUE(gpu.Wait(handle).ok()) << handle->status().ToString();
+    EXPECT_OK(gpu.Wait(handle)) << handle->status().ToString();
     EXPECT_EQ(values, std::vector<float>(300'000, 6.0f));
   });
 }
@@ -103,7 +102,7 @@ TEST_F(DeviceLaneTest, MissingGpuIsReportedOnAllRanksAndCpuOperationsContinue) {
                   {"rank 1 cannot use GPU tensors: rank 1: this test has no GPU", "to the CPU"});
       std::vector<std::vector<float>> group(3, std::vector<float>(10, 1.0f));
       EXPECT_FALSE(gpu.Wait(gpu.GroupedAllreduce("group", group)).ok());
-      EXPECT_TRUE(self.Wait(self.Allreduce("cpu", values)).ok());
+      EXPECT_OK(self.Wait(self.Allreduce("cpu", values)));
       EXPECT_EQ(values[9], 3.0f);
     }
   });
@@ -118,7 +117,7 @@ TEST_F(DeviceLaneTest, JoinedRankWithoutAGpuIsReported) {
       std::vector<float> values(10, 1.0f);
       ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource, {"rank 1 cannot"});
     }
-    EXPECT_TRUE(self.Wait(self.Join()).ok());
+    EXPECT_OK(self.Wait(self.Join()));
   });
 }
 
@@ -127,7 +126,7 @@ TEST_F(DeviceLaneTest, SubmissionOnASecondGpuIsRejected) {
   job.Run([&](RankContext& self) {
     std::vector<float> values(10, 1.0f);
     RankContext gpu = self.OnDevice();
-    EXPECT_TRUE(gpu.Wait(gpu.Allreduce("gpu", values)).ok());
+    EXPECT_OK(gpu.Wait(gpu.Allreduce("gpu", values)));
     Request request{.name = "other",
                     .params = {.kind = OpKind::kAllreduce,
                                .device = {DeviceType::kCuda, 1},
@@ -180,7 +179,7 @@ TEST_F(DeviceLaneTest, AsynchronousNcclErrorAbortsTheSetOnAllRanks) {
     RankContext gpu = self.OnDevice(stream.Mark(self));
     std::vector<float> values(10, 1.0f);
     const auto handle = gpu.Allreduce("gpu", values);
-    EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
+    EXPECT_OK(gpu.WaitForHandle(handle)) << handle->status().ToString();
     all_submitted.arrive_and_wait();
     stream.Release();
     gpu.WaitForDevice(*handle);  // the lane's stream is unblocked
@@ -197,7 +196,7 @@ TEST_F(DeviceLaneTest, HangingOperationTimesOut) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
     const auto handle = gpu.Allreduce("gpu", values);
-    EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
+    EXPECT_OK(gpu.WaitForHandle(handle)) << handle->status().ToString();
     gpu.WaitForDevice(*handle);
     ExpectError(RunUntilFailure(self), StatusCode::kStalled,
                 {"timed out on an operation of process set 0 after 6 s"});
@@ -226,7 +225,7 @@ TEST_F(DeviceLaneTest, AbortUnblocksRanksThatWaitOnTheDevice) {
     std::vector<float> values(10, 1.0f);
     RankContext gpu = self.OnDevice(stream.Mark(self));
     const auto handle = gpu.Allreduce("gpu", values);
-    EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
+    EXPECT_OK(gpu.WaitForHandle(handle)) << handle->status().ToString();
     on_all_devices.arrive_and_wait();
     if (dies) {
       self.engine().Abort(Error(StatusCode::kPeerFailed, "rank 1 was killed"));
@@ -251,7 +250,7 @@ TEST_F(DeviceLaneTest, ShutdownWaitsForTheDeviceWithoutAborting) {
     const auto index = static_cast<std::size_t>(self.rank());
     RankContext gpu = self.OnDevice();
     handles[index] = gpu.Allreduce("gpu", values[index]);
-    EXPECT_TRUE(gpu.WaitForHandle(handles[index]).ok());
+    EXPECT_OK(gpu.WaitForHandle(handles[index]));
   });
   EXPECT_EQ(FakeNccl().aborts, aborts);
   for (const auto& each : values) EXPECT_EQ(each, std::vector<float>(1000, 2.0f));
@@ -266,9 +265,9 @@ TEST_F(DeviceLaneTest, RanksFinalizeNcclOnceAnyPeerHasShutDown) {
       RankContext gpu = self.OnDevice();
       std::vector<float> values(10, 1.0f);
       const auto handle = gpu.Allreduce("gpu", values);
-      EXPECT_TRUE(gpu.WaitForHandle(handle).ok());
+      EXPECT_OK(gpu.WaitForHandle(handle));
       if (self.rank() == first) {
-        EXPECT_TRUE(self.engine().Shutdown().ok());
+        EXPECT_OK(self.engine().Shutdown());
       }
       EXPECT_TRUE(Eventually([] { return FakeNccl().communicators == 0; }));
       EXPECT_EQ(values, std::vector<float>(10, 3.0f));
@@ -284,9 +283,9 @@ TEST_F(DeviceLaneTest, LeaveWaitsForTheDeviceBeyondItsTimeout) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("gpu", values)).ok());
-    EXPECT_TRUE(self.set().Leave(std::chrono::milliseconds(1)).ok());
-    EXPECT_TRUE(self.set().status().ok()) << self.set().status().ToString();
+    EXPECT_OK(gpu.WaitForHandle(gpu.Allreduce("gpu", values)));
+    EXPECT_OK(self.set().Leave(std::chrono::milliseconds(1)));
+    EXPECT_OK(self.set().status());
     EXPECT_EQ(values, std::vector<float>(10, 2.0f));
   });
 }
@@ -303,7 +302,7 @@ TEST_F(DeviceLaneTest, AbortLosesOnlyTheResultsOfUnfinishedOperations) {
       RankContext gpu = self.OnDevice();
       std::vector<float> values(10, 1.0f);
       const auto handle = gpu.Allreduce("gpu", values);
-      EXPECT_TRUE(gpu.WaitForHandle(handle).ok());
+      EXPECT_OK(gpu.WaitForHandle(handle));
       EXPECT_EQ(self.set().WaitForDevice(is_finished ? TimePoint::max() : Now()), is_finished);
       all_returned.arrive_and_wait();
       self.engine().Abort(Error(StatusCode::kPeerFailed, "a rank was killed"));
@@ -325,12 +324,12 @@ TEST_F(DeviceLaneTest, WithoutAHandlerAnOperationSucceedsOnlyOnceTheDeviceHasFin
     self.engine().device().SetLostResultsHandler({});
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("finishes", values)).ok());
+    EXPECT_OK(gpu.WaitForHandle(gpu.Allreduce("finishes", values)));
     EXPECT_EQ(values, std::vector<float>(10, 2.0f));
     const auto handle = gpu.Allreduce("hangs", values);
     ExpectError(gpu.WaitForHandle(handle), StatusCode::kStalled, {"timed out on an operation"});
     gpu.WaitForDevice(*handle);
-    EXPECT_TRUE(self.set().lost_results().ok());
+    EXPECT_OK(self.set().lost_results());
   });
 }
 
@@ -364,8 +363,8 @@ TEST_F(DeviceLaneTest, ShutdownReturnsIfTheDeviceHangs) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("gpu", values)).ok());
-    EXPECT_TRUE(self.engine().Shutdown().ok());
+    EXPECT_OK(gpu.WaitForHandle(gpu.Allreduce("gpu", values)));
+    EXPECT_OK(self.engine().Shutdown());
   });
 }
 
@@ -375,7 +374,7 @@ TEST_F(DeviceLaneTest, DeviceFailureFailsTheOperation) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    EXPECT_TRUE(gpu.Wait(gpu.Allreduce("gpu", values)).ok());
+    EXPECT_OK(gpu.Wait(gpu.Allreduce("gpu", values)));
     both_have_used_it.arrive_and_wait();
     job.device().LoseAfter(1);
     const Status status = gpu.Wait(gpu.Allreduce("gpu", values));

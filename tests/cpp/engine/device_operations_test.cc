@@ -7,6 +7,7 @@
 
 #include "engine/device_job.h"
 #include "hora/fusion/fusion_plan.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -89,7 +90,7 @@ std::span<std::byte> BytesOf(std::vector<T>& values) {
 
 void ExpectOk(RankContext& self, const std::shared_ptr<Handle>& handle) {
   const Status status = self.Wait(handle);
-  EXPECT_TRUE(status.ok()) << status.ToString();
+  EXPECT_OK(status);
 }
 
 TEST_P(DeviceOperations, Allreduce) {

@@ -7,6 +7,7 @@
 
 #include "engine/device_job.h"
 #include "hora/base/format.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -65,7 +66,7 @@ TEST_F(DeviceOutOfMemory, RecoversAfterEmptyingTheAllocatorCache) {
     RankContext gpu = self.OnDevice();
     Tensors tensors = Two(1);
     const Status status = gpu.Wait(gpu.GroupedAllreduce("gradients", tensors));
-    EXPECT_TRUE(status.ok()) << status.ToString();
+    EXPECT_OK(status);
     EXPECT_EQ(tensors, Two(2));
   });
 }
@@ -78,7 +79,7 @@ TEST(DeviceSingleRank, CallsNcclOnlyIfConfigured) {
     job.Run([&](RankContext& self) {
       RankContext gpu = self.OnDevice();
       std::vector<float> values(10, 3.0F);
-      EXPECT_TRUE(gpu.Wait(gpu.Allreduce("gpu", values)).ok());
+      EXPECT_OK(gpu.Wait(gpu.Allreduce("gpu", values)));
       EXPECT_EQ(values, std::vector<float>(10, 3.0F));
     });
     EXPECT_EQ(FakeNccl().operations - before, enabled ? 1 : 0);

@@ -10,6 +10,7 @@
 #include <random>
 
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -40,7 +41,7 @@ TEST_P(EngineOnRanks, AllreduceSumsOnEveryRank) {
   RunRanks(GetParam(), [](RankContext& self) {
     for (const std::size_t count : {0u, 1u, 5u, 4096u, 300'000u}) {
       std::vector<float> values(count, static_cast<float>(self.rank() + 1));
-      ASSERT_TRUE(self.Wait(self.Allreduce("x", values)).ok());
+      ASSERT_OK(self.Wait(self.Allreduce("x", values)));
       const float expected = SumOverRanks(self.size(), [](int rank) { return rank + 1; });
       EXPECT_TRUE(
           std::all_of(values.begin(), values.end(), [&](float v) { return v == expected; }));
@@ -65,7 +66,7 @@ TEST_P(EngineOnRanks, NamesMayBeSubmittedInAnyOrder) {
             self.Allreduce("w" + std::to_string(i), values[static_cast<std::size_t>(i)]));
       }
       for (const auto& handle : handles)
-        ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+        ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       for (int i = 0; i < kTensors; ++i) {
         for (const float v : values[static_cast<std::size_t>(i)]) {
           ASSERT_EQ(v, static_cast<float>(self.size()) * (1.0f + static_cast<float>(i)));
@@ -83,11 +84,11 @@ TEST_P(EngineOnRanks, ManyLongNamesAreAgreedAtOnce) {
     constexpr int kTensors = 1500;
     std::vector<std::vector<float>> values;
     for (int i = 0; i < kTensors; ++i) values.push_back({static_cast<float>(i + 1)});
-    ASSERT_TRUE(self.Wait(self.Barrier("ready")).ok());
+    ASSERT_OK(self.Wait(self.Barrier("ready")));
     std::vector<float> others_are_ready;
     if (self.rank() == 0) {
       // Each other rank joins this allgather after it has submitted all its allreduces.
-      ASSERT_TRUE(self.Wait(self.Allgather("submitted", others_are_ready)).ok());
+      ASSERT_OK(self.Wait(self.Allgather("submitted", others_are_ready)));
     }
     std::vector<std::shared_ptr<Handle>> handles;
     for (int i = 0; i < kTensors; ++i) {
@@ -95,9 +96,9 @@ TEST_P(EngineOnRanks, ManyLongNamesAreAgreedAtOnce) {
                                        values[static_cast<std::size_t>(i)]));
     }
     if (self.rank() != 0) {
-      ASSERT_TRUE(self.Wait(self.Allgather("submitted", others_are_ready)).ok());
+      ASSERT_OK(self.Wait(self.Allgather("submitted", others_are_ready)));
     }
-    for (const auto& handle : handles) ASSERT_TRUE(self.Wait(handle).ok());
+    for (const auto& handle : handles) ASSERT_OK(self.Wait(handle));
     for (int i = 0; i < kTensors; ++i) {
       ASSERT_EQ(values[static_cast<std::size_t>(i)][0], static_cast<float>((i + 1) * self.size()))
           << i;
@@ -112,7 +113,7 @@ TEST_P(EngineOnRanks, AllgatherConcatenatesUnevenRows) {
       std::vector<float> rows(static_cast<std::size_t>(self.rank() * 1000 + round),
                               self.rank() * 1.0f);
       const auto handle = self.Allgather("rows", rows);
-      ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+      ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       const Gathered& gathered = *handle->gathered().front();
       const std::vector<float> result = FloatsOf(gathered);
       std::vector<float> expected;
@@ -130,7 +131,7 @@ TEST_P(EngineOnRanks, BroadcastCopiesTheRootsValues) {
   RunRanks(GetParam(), [](RankContext& self) {
     for (int root = 0; root < self.size(); ++root) {
       std::vector<float> values(100'000, static_cast<float>(self.rank()));
-      ASSERT_TRUE(self.Wait(self.Broadcast("b", values, root)).ok());
+      ASSERT_OK(self.Wait(self.Broadcast("b", values, root)));
       EXPECT_TRUE(std::all_of(values.begin(), values.end(), [&](float v) { return v == root; }));
     }
   });
@@ -147,7 +148,7 @@ TEST_P(EngineOnRanks, MismatchIsAnErrorEverywhereAndTheEngineStaysUsable) {
       EXPECT_NE(status.message().find(part), std::string::npos) << status.message();
     }
     std::vector<float> good(4, 1.0f);
-    EXPECT_TRUE(self.Wait(self.Allreduce("w", good)).ok());
+    EXPECT_OK(self.Wait(self.Allreduce("w", good)));
     EXPECT_EQ(good[0], static_cast<float>(self.size()));
   });
 }
@@ -158,7 +159,7 @@ TEST_P(EngineOnRanks, NoRankPassesABarrierEarly) {
   RunRanks(GetParam(), [&](RankContext& self) {
     for (int round = 1; round <= 50; ++round) {
       arrived.fetch_add(1);
-      ASSERT_TRUE(self.Wait(self.Barrier("b" + std::to_string(round))).ok());
+      ASSERT_OK(self.Wait(self.Barrier("b" + std::to_string(round))));
       ASSERT_GE(arrived.load(), round * self.size());
     }
   });
@@ -171,11 +172,11 @@ TEST(Engine, DuplicateNameIsRejectedWithoutAffectingTheFirstUse) {
     if (self.rank() == 0) {
       const auto handle = self.Allreduce("x", first);
       EXPECT_EQ(self.Wait(self.Allreduce("x", second)).code(), StatusCode::kInvalidArgument);
-      ASSERT_TRUE(self.Wait(self.Barrier("submitted twice")).ok());
-      EXPECT_TRUE(self.Wait(handle).ok());
+      ASSERT_OK(self.Wait(self.Barrier("submitted twice")));
+      EXPECT_OK(self.Wait(handle));
     } else {
-      ASSERT_TRUE(self.Wait(self.Barrier("submitted twice")).ok());
-      EXPECT_TRUE(self.Wait(self.Allreduce("x", first)).ok());
+      ASSERT_OK(self.Wait(self.Barrier("submitted twice")));
+      EXPECT_OK(self.Wait(self.Allreduce("x", first)));
     }
     EXPECT_EQ(first[0], 2.0f);
   });
@@ -228,9 +229,9 @@ TEST(Engine, FailedRankIsTheOriginOfTheAbort) {
 TEST(Engine, ShutdownOfOneRankFailsOperationsThatNeedIt) {
   RunRanks(3, [](RankContext& self) {
     std::vector<float> values{1.0f};
-    ASSERT_TRUE(self.Wait(self.Allreduce("x", values)).ok());
+    ASSERT_OK(self.Wait(self.Allreduce("x", values)));
     if (self.rank() == 1) {
-      EXPECT_TRUE(self.engine().Shutdown().ok());
+      EXPECT_OK(self.engine().Shutdown());
       return;
     }
     const Status status = self.Wait(self.Allreduce("y", values));
@@ -259,7 +260,7 @@ TEST(Engine, ManyThreadsOfARankMaySubmitAndWait) {
       threads.emplace_back([&self, t] {
         for (int round = 0; round < 100; ++round) {
           std::vector<float> values(64, 1.0f);
-          ASSERT_TRUE(self.Wait(self.Allreduce("t" + std::to_string(t), values)).ok());
+          ASSERT_OK(self.Wait(self.Allreduce("t" + std::to_string(t), values)));
           ASSERT_EQ(values[63], 2.0f);
         }
       });
@@ -279,7 +280,7 @@ TEST(Engine, AutotuningAppliesToAllRanksAndWritesALog) {
     bool changed = false;
     for (int round = 0; round < 200; ++round) {
       std::vector<float> values(10'000, 1.0f);
-      ASSERT_TRUE(self.Wait(self.Allreduce("x", values)).ok());
+      ASSERT_OK(self.Wait(self.Allreduce("x", values)));
       ASSERT_EQ(values[9'999], 3.0f);
       changed = changed || !(self.set().tuning() == before);
     }
@@ -301,11 +302,11 @@ TEST(Engine, WaitTimesOutAndTheOperationContinues) {
       const auto handle = self.Allreduce("x", values);
       const TimePoint soon = SteadyClock::Instance().Now() + std::chrono::milliseconds(20);
       EXPECT_EQ(self.set().Wait(*handle, soon), WakeReason::kDeadline);
-      ASSERT_TRUE(self.Wait(self.Barrier("rank 0 timed out")).ok());
-      EXPECT_TRUE(self.Wait(handle).ok());
+      ASSERT_OK(self.Wait(self.Barrier("rank 0 timed out")));
+      EXPECT_OK(self.Wait(handle));
     } else {
-      ASSERT_TRUE(self.Wait(self.Barrier("rank 0 timed out")).ok());
-      EXPECT_TRUE(self.Wait(self.Allreduce("x", values)).ok());
+      ASSERT_OK(self.Wait(self.Barrier("rank 0 timed out")));
+      EXPECT_OK(self.Wait(self.Allreduce("x", values)));
     }
     EXPECT_EQ(values[0], 2.0f);
   });
@@ -321,7 +322,7 @@ TEST(Engine, WaitTimesOutWhileOtherOperationsKeepArriving) {
     for (std::size_t i = 0; i < kMany; ++i) {
       handles.push_back(self.Allreduce(std::to_string(i), values[i]));
       if (self.rank() == 1 && !has_waited) {
-        ASSERT_TRUE(self.Wait(handles.back()).ok());
+        ASSERT_OK(self.Wait(handles.back()));
       }
     }
     if (self.rank() == 0) {
@@ -330,7 +331,7 @@ TEST(Engine, WaitTimesOutWhileOtherOperationsKeepArriving) {
       EXPECT_EQ(self.set().Wait(*handles.back(), soon), WakeReason::kDeadline);
       has_waited = true;
     }
-    for (const auto& handle : handles) ASSERT_TRUE(self.Wait(handle).ok());
+    for (const auto& handle : handles) ASSERT_OK(self.Wait(handle));
   });
 }
 

@@ -8,6 +8,7 @@
 
 #include "hora/fusion/fusion_plan.h"
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -49,7 +50,7 @@ TEST_P(Operations, AGroupIsReducedTogether) {
         tensors.emplace_back(count, static_cast<float>(self.rank() + 1));
       }
       const auto handle = self.GroupedAllreduce("group", tensors);
-      ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+      ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       const int n = self.size();
       for (const auto& values : tensors) {
         for (const float v : values) ASSERT_EQ(v, static_cast<float>(n * (n + 1) / 2));
@@ -64,7 +65,7 @@ TEST_P(Operations, AnAgreementMayBeLargerThanTheRingsThatCarryIt) {
     for (const char* name : {"one", "another"}) {
       std::vector<std::vector<float>> tensors(10'000, {1.0f});
       const auto handle = self.GroupedAllreduce(name, tensors);
-      ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+      ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       for (const auto& values : tensors) ASSERT_EQ(values[0], static_cast<float>(self.size()));
     }
   });
@@ -81,7 +82,7 @@ TEST_P(Operations, AGroupOfSeveralDTypesCompletesOnce) {
       const auto bytes = [](auto& values) { return std::as_writable_bytes(std::span(values)); };
       const auto handle = self.SubmitGroup(
           request, {{bytes(a), bytes(a)}, {bytes(b), bytes(b)}, {bytes(c), bytes(c)}});
-      ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+      ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       EXPECT_EQ(a[9], 1.0f * static_cast<float>(self.size()));
       EXPECT_EQ(b[19], 2 * self.size());
       EXPECT_EQ(c[29], 3.0f * static_cast<float>(self.size()));
@@ -99,7 +100,7 @@ TEST_P(Operations, AGroupedAllgatherGivesOneResultPerTensor) {
     request.params.rest = {{DType::kFloat32, Shape{0}}};
     const auto bytes = [](auto& values) { return std::as_writable_bytes(std::span(values)); };
     const auto handle = self.SubmitGroup(request, {{bytes(a), {}}, {bytes(b), {}}});
-    ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+    ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
     ASSERT_EQ(handle->gathered().size(), 2u);
     std::vector<std::int64_t> rows(static_cast<std::size_t>(self.size()));
     std::iota(rows.begin(), rows.end(), 0);
@@ -124,7 +125,7 @@ TEST_P(Operations, AlltoallSendsEachRankItsRowsWithSplitsThatChange) {
                     static_cast<float>(self.rank() * 100 + to));
       }
       const auto handle = self.Alltoall("x", rows, splits);
-      ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+      ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       std::vector<float> expected;
       std::vector<std::int64_t> received;
       for (int from = 0; from < self.size(); ++from) {
@@ -148,7 +149,7 @@ TEST_P(Operations, ReducescatterGivesEachRankItsRows) {
       const RowRange range = RowsOfRank(count, self.rank(), self.size());
       std::vector<float> output(static_cast<std::size_t>(range.count));
       const auto handle = self.Reducescatter("x", rows, output, ReduceOp::kAverage);
-      ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+      ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       for (std::size_t i = 0; i < output.size(); ++i) {
         const auto row = static_cast<std::size_t>(range.first) + i;
         ASSERT_FLOAT_EQ(
@@ -164,7 +165,7 @@ TEST_P(Operations, AdasumOfEqualGradientsIsTheGradient) {
     for (std::size_t i = 0; i < values.size(); ++i) values[i] = static_cast<float>(i) - 500.0f;
     const std::vector<float> before = values;
     const auto handle = self.Allreduce("x", values, ReduceOp::kAdasum);
-    ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+    ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
     for (std::size_t i = 0; i < values.size(); ++i) ASSERT_NEAR(values[i], before[i], 1e-3);
   });
 }
@@ -180,17 +181,17 @@ TEST_P(Operations, JoinedRanksHaveNoWeightUntilAllHaveJoined) {
         const std::string name = std::to_string(step % 2);
         const auto first = self.Allreduce("a" + name, average, ReduceOp::kAverage);
         const auto second = self.Allreduce("m" + name, least, ReduceOp::kMin);
-        ASSERT_TRUE(self.Wait(first).ok()) << first->status().ToString();
-        ASSERT_TRUE(self.Wait(second).ok()) << second->status().ToString();
+        ASSERT_OK(self.Wait(first)) << first->status().ToString();
+        ASSERT_OK(self.Wait(second)) << second->status().ToString();
         EXPECT_FLOAT_EQ(average[9], static_cast<float>(step + 1 + self.size()) / 2.0f)
             << present << " ranks";
         EXPECT_EQ(least[9], static_cast<float>(step + 1));
       }
       const auto join = self.Join();
-      ASSERT_TRUE(self.Wait(join).ok()) << join->status().ToString();
+      ASSERT_OK(self.Wait(join)) << join->status().ToString();
       EXPECT_EQ(join->last_joined(), self.set().global_ranks().Of(self.size() - 1));
       std::vector<float> values(10, 1.0f);
-      ASSERT_TRUE(self.Wait(self.Allreduce("a0", values)).ok());
+      ASSERT_OK(self.Wait(self.Allreduce("a0", values)));
       EXPECT_EQ(values[0], static_cast<float>(self.size())) << "the join has been reset";
     }
   });
@@ -201,13 +202,13 @@ TEST(Join, MayDivideByTheSizeOfTheSet) {
   options.config.join_divides_by_size = true;
   RunRanks(options, [](RankContext& self) {
     if (self.rank() == 2) {
-      EXPECT_TRUE(self.Wait(self.Join()).ok());
+      EXPECT_OK(self.Wait(self.Join()));
       return;
     }
     std::vector<float> values(3, 4.0f);
-    ASSERT_TRUE(self.Wait(self.Allreduce("x", values, ReduceOp::kAverage)).ok());
+    ASSERT_OK(self.Wait(self.Allreduce("x", values, ReduceOp::kAverage)));
     EXPECT_EQ(values[0], 3.0f);
-    EXPECT_TRUE(self.Wait(self.Join()).ok());
+    EXPECT_OK(self.Wait(self.Join()));
   });
 }
 
@@ -217,7 +218,7 @@ TEST(Join, UnsupportedOperationNamesTheJoinedRank) {
     if (self.rank() == 1) return;
     RankContext pair = self.In(id);
     if (pair.rank() == 1) {
-      EXPECT_TRUE(pair.Wait(pair.Join()).ok());
+      EXPECT_OK(pair.Wait(pair.Join()));
       return;
     }
     std::vector<float> values(3, 4.0f);
@@ -226,7 +227,7 @@ TEST(Join, UnsupportedOperationNamesTheJoinedRank) {
     EXPECT_NE(status.message().find("process set 1: "), std::string::npos) << status.message();
     EXPECT_NE(status.message().find("rank 2"), std::string::npos) << status.message();
     const auto join = pair.Join();
-    EXPECT_TRUE(pair.Wait(join).ok());
+    EXPECT_OK(pair.Wait(join));
     EXPECT_EQ(join->last_joined(), 0);
   });
 }
@@ -238,12 +239,12 @@ TEST(Join, JoinedRankCannotSubmit) {
       const auto join = self.Join();
       const Status rejected = self.Allreduce("late", values)->status();
       EXPECT_EQ(rejected.code(), StatusCode::kInvalidArgument);
-      ASSERT_TRUE(self.Wait(join).ok());
+      ASSERT_OK(self.Wait(join));
     } else {
-      ASSERT_TRUE(self.Wait(self.Allreduce("x", values)).ok());
-      ASSERT_TRUE(self.Wait(self.Join()).ok());
+      ASSERT_OK(self.Wait(self.Allreduce("x", values)));
+      ASSERT_OK(self.Wait(self.Join()));
     }
-    EXPECT_TRUE(self.Wait(self.Allreduce("late", values)).ok());
+    EXPECT_OK(self.Wait(self.Allreduce("late", values)));
   });
 }
 

@@ -6,6 +6,7 @@
 
 #include "support/random.h"
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -34,7 +35,7 @@ TEST_P(FastAgreementInEngine, MatchesNamesWhateverTheOrderAndTiming) {
         handles.push_back(self.Allreduce(std::to_string(name), values[index]));
         if (own() % 2 == 0) self.set().Wait(*handles.back(), Now() + std::chrono::microseconds(30));
       }
-      for (const auto& handle : handles) ASSERT_TRUE(self.Wait(handle).ok());
+      for (const auto& handle : handles) ASSERT_OK(self.Wait(handle));
       for (int index = 0; index < count; ++index) {
         ASSERT_EQ(values[index].back(), static_cast<float>((step + first + index) * self.size()));
       }

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora::testing {
 namespace {
@@ -25,7 +26,7 @@ float SumOfRanks(int size) { return static_cast<float>(size * (size + 1)) / 2; }
 void ExpectAllreduce(RankContext& rank, const std::string& name, std::size_t count) {
   std::vector<float> values(count, static_cast<float>(rank.rank() + 1));
   const Status status = rank.Wait(rank.Allreduce(name, values));
-  ASSERT_TRUE(status.ok()) << status.ToString();
+  ASSERT_OK(status);
   EXPECT_EQ(values, std::vector<float>(count, SumOfRanks(rank.size()))) << name;
 }
 
@@ -63,12 +64,12 @@ TEST_P(EngineOnHosts, RunsEveryOperation) {
     const auto value = static_cast<float>(rank.rank());
     for (int root = 0; root < size; ++root) {
       std::vector<float> values(5000, value);
-      ASSERT_TRUE(rank.Wait(rank.Broadcast("b" + std::to_string(root), values, root)).ok());
+      ASSERT_OK(rank.Wait(rank.Broadcast("b" + std::to_string(root), values, root)));
       EXPECT_EQ(values, std::vector<float>(5000, static_cast<float>(root)));
     }
     std::vector<float> rows(static_cast<std::size_t>(rank.rank() + 1) * 700, value);
     const auto gathered = rank.Allgather("g", rows);
-    ASSERT_TRUE(rank.Wait(gathered).ok());
+    ASSERT_OK(rank.Wait(gathered));
     std::vector<float> expected;
     for (int r = 0; r < size; ++r)
       expected.insert(expected.end(), (r + 1) * 700, static_cast<float>(r));
@@ -77,16 +78,16 @@ TEST_P(EngineOnHosts, RunsEveryOperation) {
     std::vector<float> pieces(static_cast<std::size_t>(size) * 300, value);
     const auto exchanged =
         rank.Alltoall("a", pieces, std::vector<std::int64_t>(static_cast<std::size_t>(size), 300));
-    ASSERT_TRUE(rank.Wait(exchanged).ok());
+    ASSERT_OK(rank.Wait(exchanged));
     expected.clear();
     for (int r = 0; r < size; ++r) expected.insert(expected.end(), 300, static_cast<float>(r));
     EXPECT_EQ(FloatsOf(*exchanged->gathered().front()), expected);
 
     std::vector<float> operand(static_cast<std::size_t>(size) * 1000, value + 1);
     std::vector<float> share(1000);
-    ASSERT_TRUE(rank.Wait(rank.Reducescatter("r", operand, share)).ok());
+    ASSERT_OK(rank.Wait(rank.Reducescatter("r", operand, share)));
     EXPECT_EQ(share, std::vector<float>(1000, SumOfRanks(size)));
-    ASSERT_TRUE(rank.Wait(rank.Barrier("done")).ok());
+    ASSERT_OK(rank.Wait(rank.Barrier("done")));
   });
 }
 
@@ -132,10 +133,10 @@ TEST_P(EngineOnHosts, JoinsAreAgreedByAllHosts) {
     const int last = rank.size() - 1;
     if (rank.rank() != last) {
       std::vector<float> values(1000, 1.0f);
-      ASSERT_TRUE(rank.Wait(rank.Allreduce("uneven", values)).ok());
+      ASSERT_OK(rank.Wait(rank.Allreduce("uneven", values)));
       EXPECT_EQ(values, std::vector<float>(1000, static_cast<float>(last)));
     }
-    ASSERT_TRUE(rank.Wait(rank.Join()).ok());
+    ASSERT_OK(rank.Wait(rank.Join()));
   });
 }
 

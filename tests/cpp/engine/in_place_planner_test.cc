@@ -4,13 +4,15 @@
 
 #include <array>
 
+#include "support/status_assertions.h"
+
 namespace hora {
 namespace {
 
 // A single rank's symmetric heap with one region.
 class InPlacePlannerTest : public ::testing::Test {
  protected:
-  InPlacePlannerTest() { EXPECT_TRUE(region_->AllocateSlice().ok()); }
+  InPlacePlannerTest() { EXPECT_OK(region_->AllocateSlice()); }
 
   static MemberBuffers InPlace(std::byte* data, std::int64_t floats) {
     const TensorView view{.data = data, .dtype = DType::kFloat32, .shape = Shape{floats}};

@@ -9,6 +9,7 @@
 #include "hora/base/format.h"
 #include "hora/cuda/launch_lock.h"
 #include "support/awaiting.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -37,7 +38,7 @@ TEST(LaunchOrder, OverlappingSetsCanSubmitInAnyOrder) {
       std::vector<std::shared_ptr<Handle>> handles;
       for (std::size_t i = 0; i < 3; ++i) handles.push_back(sets[i].Allreduce("sum", values[i]));
       for (std::size_t i = 0; i < 3; ++i) {
-        EXPECT_TRUE(sets[i].Wait(handles[i]).ok()) << handles[i]->status().ToString();
+        EXPECT_OK(sets[i].Wait(handles[i])) << handles[i]->status().ToString();
         EXPECT_EQ(values[i][9], static_cast<float>(sets[i].size()));
       }
     }
@@ -53,18 +54,18 @@ TEST(LaunchOrder, OperationRunsAfterThePreviousOneOfAnotherSet) {
     stream.Hold();
     RankContext held = self.OnDevice(stream.Mark(self));
     const auto earlier = held.Allreduce("earlier", first);
-    EXPECT_TRUE(held.WaitForHandle(earlier).ok());
+    EXPECT_OK(held.WaitForHandle(earlier));
     if (self.rank() < 2) {
       RankContext gpu = self.In(pair).OnDevice();
       const auto later = gpu.Allreduce("later", second);
-      ASSERT_TRUE(gpu.WaitForHandle(later).ok());
+      ASSERT_OK(gpu.WaitForHandle(later));
       EXPECT_EQ(job.device().Await(*later->outcome().on_device, In(kObservationTime)).code(),
                 StatusCode::kTimeout);
       stream.Release();
-      EXPECT_TRUE(gpu.Wait(later).ok());
+      EXPECT_OK(gpu.Wait(later));
     }
     stream.Release();
-    EXPECT_TRUE(held.Wait(earlier).ok());
+    EXPECT_OK(held.Wait(earlier));
   });
 }
 
@@ -75,7 +76,7 @@ TEST(LaunchOrder, NoRankLaunchesUntilExternalOperationsHaveCompleted) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    EXPECT_TRUE(gpu.Wait(gpu.Allreduce("sum", values)).ok());
+    EXPECT_OK(gpu.Wait(gpu.Allreduce("sum", values)));
     UserStream external(job.device(), self);
     external.Hold();
     if (self.rank() == 1) {
@@ -87,7 +88,7 @@ TEST(LaunchOrder, NoRankLaunchesUntilExternalOperationsHaveCompleted) {
     EXPECT_FALSE(handle->done());
     observed.arrive_and_wait();
     external.Release();
-    EXPECT_TRUE(gpu.Wait(handle).ok());
+    EXPECT_OK(gpu.Wait(handle));
     EXPECT_EQ(values[9], 4.0f);
   });
 }
@@ -116,7 +117,7 @@ TEST(LaunchOrder, OnlySetReservesTheLockFromSubmissionToLaunch) {
       if (has_other_set) self.AddSet({0, 1});
       RankContext gpu = self.OnDevice();
       std::vector<float> values(10, 1.0f);
-      EXPECT_TRUE(gpu.Wait(gpu.Allreduce("sum", values)).ok());
+      EXPECT_OK(gpu.Wait(gpu.Allreduce("sum", values)));
       if (self.rank() == 0) checked.arrive_and_wait();
       const auto handle = gpu.Allreduce("sum", values);
       if (self.rank() == 1) {
@@ -125,7 +126,7 @@ TEST(LaunchOrder, OnlySetReservesTheLockFromSubmissionToLaunch) {
         if (has_other_set) lock->EndExternal(job.device(), nullptr);
         checked.count_down();
       }
-      EXPECT_TRUE(gpu.Wait(handle).ok());
+      EXPECT_OK(gpu.Wait(handle));
       EXPECT_EQ(values[9], 4.0f);
     });
     EXPECT_TRUE(lock->BeginExternal(Now()));

@@ -12,6 +12,7 @@
 #include "support/awaiting.h"
 #include "support/loopback_transports.h"
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -37,7 +38,7 @@ class OverlappingBatches : public ::testing::Test, private Observer {
                                   .dtype = params_.dtype,
                                   .shape = params_.shape};
     const auto handle = entry.handle = std::make_shared<Handle>(name);
-    EXPECT_TRUE(queue_.Push(std::move(entry)).ok());
+    EXPECT_OK(queue_.Push(std::move(entry)));
     const auto response = std::make_shared<Response>(Response{.name = name, .params = params_});
     lane_.Add({.agreed = {{response, queue_.Find(name)}}});
     options_.bell->Wake();
@@ -166,9 +167,9 @@ std::vector<std::vector<float>> ReduceRandomTensors(testing::RankContext& self, 
       const auto bytes = std::as_writable_bytes(std::span(tensor));
       handles.push_back(self.Submit(std::move(request), bytes, bytes, /*will_wait=*/true));
       if (overlaps) continue;
-      EXPECT_TRUE(self.Wait(handles.back()).ok());
+      EXPECT_OK(self.Wait(handles.back()));
     }
-    for (const auto& handle : handles) EXPECT_TRUE(self.Wait(handle).ok());
+    for (const auto& handle : handles) EXPECT_OK(self.Wait(handle));
   }
   return tensors;
 }

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -60,7 +61,7 @@ TEST_P(PointToPoint, RingExchangeRunsAlongsideACollective) {
       const Handles open{self.Allreduce("x", sum), ReceiveFrom(self, before, got),
                          SendTo(self, next, sent)};
       for (const auto& handle : open) {
-        ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+        ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
       }
       EXPECT_EQ(open[1]->outcome().source, before);
       EXPECT_EQ(got, std::vector<float>(count, static_cast<float>(before)));
@@ -75,7 +76,7 @@ TEST_P(PointToPoint, ReceiveCompletesWithoutAWaiter) {
   Run([](RankContext& self) {
     std::vector<float> values(300'000, 7.0f);
     if (self.rank() == 0) {
-      ASSERT_TRUE(self.Wait(SendTo(self, 2, values)).ok());
+      ASSERT_OK(self.Wait(SendTo(self, 2, values)));
     } else if (self.rank() == 2) {
       std::vector<float> got(values.size());
       const auto handle = ReceiveFrom(self, Mailbox::kAnyRank, got);
@@ -83,7 +84,7 @@ TEST_P(PointToPoint, ReceiveCompletesWithoutAWaiter) {
       EXPECT_EQ(handle->outcome().source, 0);
       EXPECT_EQ(got, values);
     }
-    ASSERT_TRUE(self.Wait(self.Barrier("all")).ok());
+    ASSERT_OK(self.Wait(self.Barrier("all")));
   });
 }
 

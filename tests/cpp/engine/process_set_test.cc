@@ -10,6 +10,7 @@
 #include <random>
 
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -55,8 +56,8 @@ TEST(ProcessSet, OverlappingSetsRunInAnyOrder) {
       RankContext in_second = self.In(second);
       const auto one = in_first.Allreduce("x", a);
       const auto two = in_second.Allreduce("x", b);
-      ASSERT_TRUE(in_first.Wait(one).ok()) << one->status().ToString();
-      ASSERT_TRUE(in_second.Wait(two).ok()) << two->status().ToString();
+      ASSERT_OK(in_first.Wait(one)) << one->status().ToString();
+      ASSERT_OK(in_second.Wait(two)) << two->status().ToString();
       ASSERT_EQ(a[199'999], SumOf(in_first.set().global_ranks().ranks()));
       ASSERT_EQ(b[0], SumOf(in_second.set().global_ranks().ranks()));
     }
@@ -84,7 +85,7 @@ TEST(ProcessSet, ManySetsAndRandomOrders) {
       }
       for (std::size_t i = 0; i < handles.size(); ++i) {
         RankContext& set = sets[i / 2];
-        ASSERT_TRUE(set.Wait(handles[i]).ok()) << handles[i]->status().ToString();
+        ASSERT_OK(set.Wait(handles[i])) << handles[i]->status().ToString();
         std::vector<int> ranks = set.set().global_ranks().ranks();
         if (ranks.empty()) ranks = {0, 1, 2, 3};
         ASSERT_EQ(values[i][0], SumOf(ranks));
@@ -103,9 +104,9 @@ TEST(ProcessSet, DisjointSetsAndASetOfOne) {
     RankContext member = self.In(self.rank() < 2 ? low : self.rank() < 4 ? high : single);
     for (int round = 0; round < 20; ++round) {
       std::vector<float> values(1000, static_cast<float>(member.rank()));
-      ASSERT_TRUE(member.Wait(member.Broadcast("x", values, member.size() - 1)).ok());
+      ASSERT_OK(member.Wait(member.Broadcast("x", values, member.size() - 1)));
       EXPECT_EQ(values[999], static_cast<float>(member.size() - 1));
-      ASSERT_TRUE(member.Wait(member.Barrier("b")).ok());
+      ASSERT_OK(member.Wait(member.Barrier("b")));
     }
   });
 }
@@ -139,7 +140,7 @@ TEST(ProcessSet, MayBeAddedAndRemovedManyTimes) {
   options.config.data_plane.window_bytes = 64u << 10;
   std::int64_t before = 0;
   RunRanks(options, [&](RankContext& self) {
-    ASSERT_TRUE(self.Wait(self.Barrier("all are here")).ok());
+    ASSERT_OK(self.Wait(self.Barrier("all are here")));
     if (self.rank() == 0) before = SharedBlocks();
     int last = 0;
     for (int round = 0; round < 100; ++round) {
@@ -155,12 +156,12 @@ TEST(ProcessSet, MayBeAddedAndRemovedManyTimes) {
       self.RemoveSet(id);
       if (pending != nullptr) {
         ASSERT_TRUE(pending->done());
-        ASSERT_TRUE(pending->status().ok()) << pending->status().ToString();
+        ASSERT_OK(pending->status());
         ASSERT_EQ(values[999], 2.0f);
       }
       EXPECT_FALSE(self.engine().Find(id));
     }
-    ASSERT_TRUE(self.Wait(self.Barrier("all are done")).ok());
+    ASSERT_OK(self.Wait(self.Barrier("all are done")));
     // A rank that woke up late may have touched a page of each set again.
     if (self.rank() == 0) {
       EXPECT_LT(SharedBlocks() - before, 100 * 8 * 8);
@@ -173,12 +174,12 @@ TEST(ProcessSet, OutOfMemoryAddsNoSetAndMayBeRetried) {
   ASSERT_EQ(getrlimit(RLIMIT_FSIZE, &limit), 0);
   RunRanks(3, [&](RankContext& self) {
     const auto limit_to = [&](rlim_t bytes) {
-      ASSERT_TRUE(self.Wait(self.Barrier("before")).ok());
+      ASSERT_OK(self.Wait(self.Barrier("before")));
       const rlimit changed{.rlim_cur = bytes, .rlim_max = limit.rlim_max};
       if (self.rank() == 0) {
         ASSERT_EQ(setrlimit(RLIMIT_FSIZE, &changed), 0);
       }
-      ASSERT_TRUE(self.Wait(self.Barrier("after")).ok());
+      ASSERT_OK(self.Wait(self.Barrier("after")));
     };
     limit_to(1u << 20);
     const auto rejected = self.TryAddSet({1, 2});
@@ -194,7 +195,7 @@ TEST(ProcessSet, OutOfMemoryAddsNoSetAndMayBeRetried) {
     if (self.rank() == 0) return;
     RankContext pair = self.In(id);
     std::vector<float> values(1000, 1.0f);
-    EXPECT_TRUE(pair.Wait(pair.Allreduce("x", values)).ok());
+    EXPECT_OK(pair.Wait(pair.Allreduce("x", values)));
   });
 }
 
@@ -270,7 +271,7 @@ TEST(ProcessSet, ShutdownLeavesOpenSets) {
       if (self.rank() == 2) return;
       RankContext pair = self.In(id);
       std::vector<float> values(100, 1.0f);
-      ASSERT_TRUE(pair.Wait(pair.Allreduce("x", values)).ok());
+      ASSERT_OK(pair.Wait(pair.Allreduce("x", values)));
     });
   }
 }
@@ -301,7 +302,7 @@ TEST(ProcessSet, MoreNamesThanOneAgreementHolds) {
       const std::string name = long_part + std::to_string(i);
       handles.push_back(self.Allreduce(name, values[static_cast<std::size_t>(i)]));
     }
-    for (const auto& handle : handles) ASSERT_TRUE(self.Wait(handle).ok());
+    for (const auto& handle : handles) ASSERT_OK(self.Wait(handle));
     for (const auto& value : values) ASSERT_EQ(value[0], 3.0f);
   });
 }

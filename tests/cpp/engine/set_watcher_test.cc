@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -33,13 +34,13 @@ Result<float> SumOfOnesIn(Engine& engine) {
 TEST(SetWatcher, UnusedSetsAndDerivedEnginesHaveNoThreadAndNoDescriptor) {
   RunRanks(3, [](RankContext& self) {
     const auto usage = [&] {
-      EXPECT_TRUE(self.Wait(self.Barrier("before")).ok());
+      EXPECT_OK(self.Wait(self.Barrier("before")));
       std::ptrdiff_t entries = 0;
       for (const char* folder : {"/proc/self/task", "/proc/self/fd"}) {
         if (self.rank() == 0)
           entries += std::distance(std::filesystem::directory_iterator(folder), {});
       }
-      EXPECT_TRUE(self.Wait(self.Barrier("after")).ok());
+      EXPECT_OK(self.Wait(self.Barrier("after")));
       return entries;
     };
     self.AddSet({0, 1, 2});  // maps the directory of regions
@@ -57,7 +58,7 @@ TEST(SetWatcher, UnusedSetsAndDerivedEnginesHaveNoThreadAndNoDescriptor) {
 TEST(SetWatcher, StallNamesAMemberThatHasNeverUsedTheGroup) {
   RunRanks(2, [](RankContext& self) {
     const auto group = DeriveFrom(self.engine(), 1, {0, 1}, std::chrono::milliseconds(300));
-    ASSERT_TRUE(self.Wait(self.Barrier("created")).ok());
+    ASSERT_OK(self.Wait(self.Barrier("created")));
     if (self.rank() == 1) {
       const Status stall = SumOfOnesIn(*group).error();
       EXPECT_EQ(stall.code(), StatusCode::kStalled);
@@ -74,7 +75,7 @@ TEST(DerivedEngine, OutlivesTheAbortAndShutdownOfItsParent) {
       const auto group = DeriveFrom(self.engine(), 1, {0, 1, 2});
       if (self.rank() == 0) self.engine().Abort(Status(StatusCode::kPeerFailed, "gone"));
       EXPECT_EQ(SumOfOnesIn(self.engine()).error().message(), "gone");
-      ASSERT_TRUE(self.engine().Shutdown().ok());
+      ASSERT_OK(self.engine().Shutdown());
       EXPECT_EQ(SumOfOnesIn(*group).value(), 3.0f);
       EXPECT_EQ(SumOfOnesIn(*DeriveFrom(*group, 2, {2, 1, 0})).value(), 3.0f);
     });

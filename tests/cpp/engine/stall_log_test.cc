@@ -23,7 +23,7 @@ TEST(StallLog, TheLowestWaitingRankWarnsOncePerCause) {
   ASSERT_EQ(warnings.size(), 1u);
   EXPECT_EQ(warnings[0].Unexplained(),
             "'grad.w' in process set 3 has waited 10.2 s: submitted by ranks 4-5, missing on rank "
-            "6. The job aborts when an operation has waited 300 s; to wait longer, set "
+            "6. An operation fails when it has waited 300 s; to wait longer, set "
             "HORA_STALL_ABORT_SECONDS=0.");
 }
 

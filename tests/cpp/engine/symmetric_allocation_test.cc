@@ -12,6 +12,7 @@
 
 #include "hora/base/format.h"
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -76,9 +77,9 @@ TEST_P(SymmetricOnRanks, ReducesWithoutACopyToTheSameBits) {
       for (std::size_t i = 0; i < count; ++i)
         shared[i] = ordinary[i] = RandomValue(self.rank(), i, 0);
       const std::uint64_t before = InPlaceBytes(self);
-      ASSERT_TRUE(Reduce(self, "ordinary", ordinary).ok());
+      ASSERT_OK(Reduce(self, "ordinary", ordinary));
       EXPECT_EQ(InPlaceBytes(self), before);
-      ASSERT_TRUE(Reduce(self, "shared", shared).ok());
+      ASSERT_OK(Reduce(self, "shared", shared));
       EXPECT_EQ(InPlaceBytes(self), before + count * sizeof(float));
       ASSERT_TRUE(std::ranges::equal(shared, ordinary));
     }
@@ -102,7 +103,7 @@ TEST_P(SymmetricOnRanks, RanksMayUseDifferentLocations) {
       for (std::size_t i = 0; i < kCount; ++i) operand[i] = static_cast<float>(self.rank() + 1);
       const bool same = std::ranges::adjacent_find(chosen, std::not_equal_to<>()) == chosen.end();
       const std::uint64_t before = InPlaceBytes(self);
-      ASSERT_TRUE(Reduce(self, "x", operand).ok());
+      ASSERT_OK(Reduce(self, "x", operand));
       const auto sum = static_cast<float>(self.size() * (self.size() + 1) / 2);
       ASSERT_TRUE(std::ranges::all_of(operand, [&](float v) { return v == sum; })) << round;
       const bool in_place = same && chosen[0] != 0;
@@ -134,7 +135,7 @@ TEST_P(SymmetricOnRanks, BurstsMixMembersInAndOutOfTheRegion) {
         for (std::size_t i = 0; i < kEach; ++i) memory[i] = static_cast<float>(t + i % 7 + round);
         handles.push_back(Start(self, "t" + std::to_string(t), memory));
       }
-      for (const auto& handle : handles) ASSERT_TRUE(self.Wait(handle).ok());
+      for (const auto& handle : handles) ASSERT_OK(self.Wait(handle));
       for (std::size_t t = 0; t < kTensors; ++t) {
         for (std::size_t i = 0; i < kEach; ++i) {
           ASSERT_EQ(memory_of(t)[i],
@@ -160,7 +161,7 @@ TEST_P(SymmetricOnRanks, AGroupIsReducedInPlaceAsAWhole) {
     const auto handle = self.SubmitGroup(request, {{part(100, 10'000), part(100, 10'000)},
                                                    {own, own},
                                                    {part(15'000, 12'000), part(15'000, 12'000)}});
-    ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
+    ASSERT_OK(self.Wait(handle)) << handle->status().ToString();
     const auto sum = static_cast<float>(self.size() * (self.size() - 1) / 2);
     const std::span<float> all = FloatsIn(region);
     for (std::size_t i = 0; i < all.size(); ++i) {
@@ -177,10 +178,10 @@ TEST_P(SymmetricOnRanks, JoinedRankDisablesInPlaceReduction) {
     const Region region = Allocate(self, 20'000);
     std::ranges::fill(FloatsIn(region), 1.0f);
     if (self.rank() != 0) {
-      ASSERT_TRUE(Reduce(self, "x", FloatsIn(region)).ok());
+      ASSERT_OK(Reduce(self, "x", FloatsIn(region)));
       EXPECT_EQ(FloatsIn(region)[0], static_cast<float>(self.size() - 1));
     }
-    ASSERT_TRUE(self.Wait(self.Join()).ok());
+    ASSERT_OK(self.Wait(self.Join()));
     EXPECT_EQ(InPlaceBytes(self), 0u);
   });
 }
@@ -193,14 +194,14 @@ TEST(SymmetricAllocation, EachProcessSetHasItsOwnMemory) {
       RankContext pair = self.In(id);
       const Region region = Allocate(pair, 10'000);
       std::ranges::fill(FloatsIn(region), 1.0f);
-      ASSERT_TRUE(Reduce(pair, "x", FloatsIn(region)).ok());
+      ASSERT_OK(Reduce(pair, "x", FloatsIn(region)));
       EXPECT_EQ(FloatsIn(region)[9'999], 2.0f);
       EXPECT_EQ(InPlaceBytes(self), 40'000u);
     } else {
       const auto rejected = self.engine().AllocateSymmetric(id, 4, "float32 [1]");
       EXPECT_EQ(rejected.error().code(), StatusCode::kInvalidArgument);
     }
-    ASSERT_TRUE(Reduce(self, "all", global_values).ok());
+    ASSERT_OK(Reduce(self, "all", global_values));
     EXPECT_EQ(global_values[0], 3.0f);
     self.RemoveSet(id);
   });
@@ -226,7 +227,7 @@ TEST(SymmetricAllocation, OutOfMemoryFailsOnAllRanksAndLeavesTheSetUsable) {
     EXPECT_EQ(region.error().code(), StatusCode::kResource) << region.error().ToString();
     const Region small = Allocate(self, 20'000);
     std::ranges::fill(FloatsIn(small), 1.0f);
-    ASSERT_TRUE(Reduce(self, "x", FloatsIn(small)).ok());
+    ASSERT_OK(Reduce(self, "x", FloatsIn(small)));
     EXPECT_EQ(FloatsIn(small)[0], 2.0f);
   });
 }
@@ -242,7 +243,7 @@ TEST(SymmetricAllocation, RegionsMayBeAllocatedAndFreedDuringTheJob) {
     for (int round = 0; round < 30; ++round) {
       kept.push_back(Allocate(self, 5'000 + static_cast<std::size_t>(round)));
       std::ranges::fill(FloatsIn(kept.back()), 1.0f);
-      ASSERT_TRUE(Reduce(self, "x", FloatsIn(kept.back())).ok());
+      ASSERT_OK(Reduce(self, "x", FloatsIn(kept.back())));
       ASSERT_EQ(FloatsIn(kept.back()).back(), 3.0f);
       // The ranks free their regions at different times.
       if (round % (self.rank() + 2) == 0) kept.erase(kept.begin());
@@ -256,14 +257,14 @@ TEST(SymmetricAllocation, OutlivesItsJob) {
   RunRanks(2, [&](RankContext& self) {
     Region region = Allocate(self, 10'000);
     std::ranges::fill(FloatsIn(region), 1.0f);
-    ASSERT_TRUE(Reduce(self, "x", FloatsIn(region)).ok());
+    ASSERT_OK(Reduce(self, "x", FloatsIn(region)));
     regions[static_cast<std::size_t>(self.rank())] = std::move(region);
   });
   // The next job treats the old region as ordinary memory.
   RunRanks(2, [&](RankContext& self) {
     const std::span<float> old = FloatsIn(regions[static_cast<std::size_t>(self.rank())]);
     const Region fresh = Allocate(self, 10'000);
-    ASSERT_TRUE(Reduce(self, "old", old).ok());
+    ASSERT_OK(Reduce(self, "old", old));
     EXPECT_EQ(old[9'999], 4.0f);
     EXPECT_EQ(InPlaceBytes(self), 0u);
   });

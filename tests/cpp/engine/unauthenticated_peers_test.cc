@@ -10,6 +10,7 @@
 
 #include "engine/unauthenticated_client.h"
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora::testing {
 namespace {
@@ -45,7 +46,7 @@ void ExpectExactSums(RankContext& rank, int step) {
       expected[i] = base * (kRanks * (kRanks + 1) / 2);
     }
     const Status status = rank.Wait(rank.Allreduce("sum" + std::to_string(count), values));
-    ASSERT_TRUE(status.ok()) << status.ToString();
+    ASSERT_OK(status);
     ASSERT_EQ(values, expected) << "step " << step;
   }
 }
@@ -56,7 +57,7 @@ void ExpectNewSetWorks(RankContext& rank) {
   if (rank.rank() == 0 || rank.rank() == kRanks - 1) {
     RankContext in = rank.In(ends);
     std::vector<float> ones(9, 1.0f);
-    ASSERT_TRUE(in.Wait(in.Allreduce("ends", ones)).ok());
+    ASSERT_OK(in.Wait(in.Allreduce("ends", ones)));
     ASSERT_EQ(ones, std::vector<float>(9, 2.0f));
   }
   rank.RemoveSet(ends);

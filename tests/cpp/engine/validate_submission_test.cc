@@ -6,6 +6,8 @@
 #include <string>
 #include <vector>
 
+#include "support/status_assertions.h"
+
 namespace hora {
 namespace {
 
@@ -40,8 +42,8 @@ void ExpectRejected(const TensorEntry& entry, std::vector<std::string> parts, in
 }
 
 TEST(CheckSubmission, AlltoallNeedsOneSplitPerRankThatAddUp) {
-  EXPECT_TRUE(CheckSubmission(AlltoallOf({6, 2}, {1, 2, 3}), 0, 3).ok());
-  EXPECT_TRUE(CheckSubmission(AlltoallOf({0}, {0, 0, 0}), 0, 3).ok());
+  EXPECT_OK(CheckSubmission(AlltoallOf({6, 2}, {1, 2, 3}), 0, 3));
+  EXPECT_OK(CheckSubmission(AlltoallOf({0}, {0, 0, 0}), 0, 3));
   ExpectRejected(AlltoallOf({6, 2}, {3, 3}), {"[3, 3]", "2 numbers", "3 ranks"});
   ExpectRejected(AlltoallOf({6, 2}, {1, 2, 2}), {"[1, 2, 2]", "adds up to 5", "[6, 2]", "6 rows"});
   ExpectRejected(AlltoallOf({6, 2}, {7, -1, 0}), {"-1 rows to rank 5"}, 0, 3, RankMap({1, 5, 9}));
@@ -53,7 +55,7 @@ TEST(CheckSubmission, AlltoallNeedsOneSplitPerRankThatAddUp) {
 TEST(CheckSubmission, ReducescatterNeedsRowsAndAnOutputOfThisRanksShare) {
   TensorEntry entry = EntryOf(OpKind::kReducescatter, {7, 2});
   entry.output = ViewOf({3, 2});
-  EXPECT_TRUE(CheckSubmission(entry, 0, 3).ok()) << CheckSubmission(entry, 0, 3).ToString();
+  EXPECT_OK(CheckSubmission(entry, 0, 3));
   ExpectRejected(entry, {"[3, 2]", "[2, 2]"}, 1);
   entry.request.params.reduce_op = ReduceOp::kAdasum;
   ExpectRejected(entry, {"Adasum", "allreduce only"});
@@ -66,7 +68,7 @@ TEST(CheckSubmission, AdasumTakesFloatingPointOnly) {
   ExpectRejected(entry, {"int32", "float16, bfloat16, float32 and float64"});
   entry = EntryOf(OpKind::kAllreduce, {4}, DType::kBFloat16);
   entry.request.params.reduce_op = ReduceOp::kAdasum;
-  EXPECT_TRUE(CheckSubmission(entry, 0, 3).ok());
+  EXPECT_OK(CheckSubmission(entry, 0, 3));
 }
 
 TEST(CheckSubmission, AGroupsTensorIsNamedByItsNumber) {
@@ -76,7 +78,7 @@ TEST(CheckSubmission, AGroupsTensorIsNamedByItsNumber) {
   entry.rest.push_back({ViewOf({2}, DType::kBool), ViewOf({2}, DType::kBool)});
   ExpectRejected(entry, {"tensor 2 of 2", "bool", "average"});
   entry.request.params.reduce_op = ReduceOp::kSum;
-  EXPECT_TRUE(CheckSubmission(entry, 0, 3).ok());
+  EXPECT_OK(CheckSubmission(entry, 0, 3));
   entry.rest.front().output = ViewOf({3}, DType::kBool);
   ExpectRejected(entry, {"output of tensor 2 of 2", "[3]", "[2]"});
 }
@@ -84,7 +86,7 @@ TEST(CheckSubmission, AGroupsTensorIsNamedByItsNumber) {
 TEST(CheckSubmission, RejectsGroupsOfUnsupportedKinds) {
   TensorEntry entry = EntryOf(OpKind::kBroadcast, {4});
   entry.request.params.root_rank = 0;
-  EXPECT_TRUE(CheckSubmission(entry, 0, 3).ok());
+  EXPECT_OK(CheckSubmission(entry, 0, 3));
   entry.request.params.rest.push_back({DType::kFloat32, {2}});
   entry.rest.push_back({ViewOf({2}), ViewOf({2})});
   ExpectRejected(entry, {"got 2 tensors", "one tensor"});
@@ -102,7 +104,7 @@ TEST(CheckSubmission, NamesRootsAndDevicesAreChecked) {
   entry = EntryOf(OpKind::kJoin, {});
   ExpectRejected(entry, {"'join.noname'", "reserved for joins"});
   entry.request.name = kJoinName;
-  EXPECT_TRUE(CheckSubmission(entry, 0, 3).ok());
+  EXPECT_OK(CheckSubmission(entry, 0, 3));
 }
 
 TEST(CheckSubmission, AllTensorsAreOnOneDevice) {
@@ -116,7 +118,7 @@ TEST(CheckSubmission, AllTensorsAreOnOneDevice) {
   TensorEntry entry = EntryOf(OpKind::kAllreduce, {4});
   entry.request.params.device = {DeviceType::kCuda, 1};
   entry.input = entry.output = on(DeviceType::kCuda, 1);
-  EXPECT_TRUE(CheckSubmission(entry, 0, 3).ok());
+  EXPECT_OK(CheckSubmission(entry, 0, 3));
   entry.output = on(DeviceType::kCpu, 0);
   ExpectRejected(entry, {"the output of the tensor is on cpu", "the operation is on cuda:1"});
   entry.output = on(DeviceType::kCuda, 1);
@@ -124,7 +126,7 @@ TEST(CheckSubmission, AllTensorsAreOnOneDevice) {
   entry.rest.push_back({on(DeviceType::kCuda, 0), on(DeviceType::kCuda, 1)});
   ExpectRejected(entry, {"tensor 2 of 2 is on cuda:0", "the operation is on cuda:1"});
   entry.rest[0].input = ViewOf({4});
-  EXPECT_TRUE(CheckSubmission(entry, 0, 3).ok()) << "a tensor without memory has no device";
+  EXPECT_OK(CheckSubmission(entry, 0, 3)) << "a tensor without memory has no device";
 }
 
 }  // namespace

@@ -9,6 +9,7 @@
 #include "hora/base/cancellation.h"
 #include "support/awaiting.h"
 #include "support/rank_group.h"
+#include "support/status_assertions.h"
 
 namespace hora::testing {
 namespace {
@@ -30,7 +31,7 @@ class BlockedTransfer : public ::testing::TestWithParam<BlockedTransferCase> {
                    std::vector<float>(static_cast<std::size_t>(param.elements), 1.0f));
     RunRanks({.size = param.size, .config = {}, .hosts = param.hosts}, [&](RankContext& rank) {
       std::shared_ptr<Handle> handle = rank.rank() == 0 ? nullptr : SubmitX(rank);
-      ASSERT_TRUE(rank.Wait(rank.Barrier("submitted")).ok());
+      ASSERT_OK(rank.Wait(rank.Barrier("submitted")));
       if (rank.rank() == rank.size() - 1) Stop(rank);
       if (rank.rank() != 0) return static_cast<void>(rank.Wait(handle));
       ASSERT_TRUE(Eventually([&] { return is_stopped_.load(); }));
@@ -59,7 +60,7 @@ class BlockedTransfer : public ::testing::TestWithParam<BlockedTransferCase> {
       is_stopped_.store(true);
       EXPECT_TRUE(Eventually([this] { return is_resumed_.load(); }));
     };
-    ASSERT_TRUE(rank.set().Submit(std::move(entry), /*will_wait=*/true).ok());
+    ASSERT_OK(rank.set().Submit(std::move(entry), /*will_wait=*/true));
   }
 
   std::atomic<bool> is_stopped_{false};
@@ -78,7 +79,7 @@ TEST_P(BlockedTransfer, WaitReturnsAtItsDeadlineAndTheOperationContinues) {
     EXPECT_TRUE(times_out());
     Resume();
     EXPECT_TRUE(Eventually([&] { return handle->done(); })) << "needs no further wait";
-    EXPECT_TRUE(rank.Wait(handle).ok());
+    EXPECT_OK(rank.Wait(handle));
     EXPECT_EQ(values_[0], std::vector(values_[0].size(), static_cast<float>(rank.size())));
   });
 }
@@ -90,7 +91,7 @@ TEST_P(BlockedTransfer, CancellationEndsTheShutdown) {
       const CancellationScope cancellation([&] {
         return handle->times().is_agreed.load() ? Status(StatusCode::kShutDown, "") : Status::Ok();
       });
-      EXPECT_TRUE(rank.set().Leave(std::chrono::hours(1)).ok());
+      EXPECT_OK(rank.set().Leave(std::chrono::hours(1)));
     }
     Resume();
     ASSERT_TRUE(handle->done());

@@ -14,6 +14,7 @@
 
 #include "hora/membership/bootstrap/processes.h"
 #include "membership/bootstrap_fixture.h"
+#include "support/status_assertions.h"
 
 namespace hora::bootstrap {
 namespace {
@@ -56,7 +57,7 @@ TEST_F(FileStoreTest, WaitReturnsAValueThatIsSetLater) {
   const auto writer = OpenStore();
   auto reply = std::async(std::launch::async, [&] { return OpenStore()->Request(second_); });
   EXPECT_EQ(reply.wait_for(std::chrono::milliseconds(50)), std::future_status::timeout);
-  EXPECT_TRUE(writer->Reply("hello").ok());
+  EXPECT_OK(writer->Reply("hello"));
   EXPECT_EQ(reply.get(), "hello");
   writer->Clear();
   EXPECT_TRUE(FileNames().empty());
@@ -65,18 +66,18 @@ TEST_F(FileStoreTest, WaitReturnsAValueThatIsSetLater) {
 TEST_F(FileStoreTest, RanksOtherThan0ReadOnlyTheReply) {
   const auto store = OpenStore();
   std::ofstream(directory_ + "/job.rank-2") << "invalid";
-  EXPECT_TRUE(store->Reply("hello").ok());
+  EXPECT_OK(store->Reply("hello"));
   EXPECT_EQ(OpenStore()->Request({.rank = 1}), "hello");
   EXPECT_TRUE(FailsWith(store->Gather(first_), "job.rank-2"));
 }
 
 TEST_F(FileStoreTest, ValueOfADeadProcessIsReplaced) {
   const auto dead = OpenStore();
-  EXPECT_TRUE(dead->Reply("old").ok());
+  EXPECT_OK(dead->Reply("old"));
   Edit(OnlyFile(), "started_ticks", StartTicks(getpid()) - 1);
   EXPECT_TRUE(FailsWith(OpenStore({})->Request(second_), "rank 0 has not published"));
   const auto living = OpenStore();
-  EXPECT_TRUE(living->Reply("new").ok());
+  EXPECT_OK(living->Reply("new"));
   EXPECT_EQ(OpenStore()->Request(second_), "new");
 }
 
@@ -112,7 +113,7 @@ TEST_F(FileStoreTest, ErrorFromBeforeTheProcessStartedIsIgnored) {
 
 TEST_F(FileStoreTest, DuplicateJobIdIsRejected) {
   const auto store = OpenStore();
-  EXPECT_TRUE(store->Reply("one").ok());
+  EXPECT_OK(store->Reply("one"));
   EXPECT_TRUE(FailsWith(OpenStore()->Reply("two"), "set HORA_JOB_ID differently"));
   EXPECT_EQ(OpenStore()->Request(second_), "one");
 }
@@ -133,7 +134,7 @@ TEST_F(FileStoreTest, DirectoryOrFileOpenToOtherUsersIsRejected) {
 
 TEST_F(FileStoreTest, SymbolicLinksAreRejected) {
   const auto store = OpenStore();
-  EXPECT_TRUE(store->Reply("valid").ok());
+  EXPECT_OK(store->Reply("valid"));
   std::filesystem::rename(directory_ + "/job.meet", directory_ + "/job.target");
   ASSERT_EQ(symlink("job.target", (directory_ + "/job.meet").c_str()), 0);
   EXPECT_TRUE(FailsWith(store->Request(second_), "job.meet"));

@@ -23,6 +23,7 @@
 #include "hora/net/socket/io.h"
 #include "membership/local_endpoint.h"
 #include "support/forked_child.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -141,7 +142,7 @@ TEST(HostGroup, FailsEarlyIfRankZeroHasExited) {
 TEST(HostGroup, TimeoutNamesMissingRanks) {
   const LocalEndpoint endpoint(5, seconds(1));
   const UniqueFd unready = endpoint.Connect();
-  ASSERT_TRUE(SendMessage(unready.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+  ASSERT_OK(SendMessage(unready.get(), HelloOf(endpoint.OptionsOf(1))));
   auto long_timeout = endpoint.OptionsOf(3);
   long_timeout.timeout = seconds(20);
   const auto results = FormTogether({endpoint.OptionsOf(0), long_timeout});
@@ -165,7 +166,7 @@ TEST(HostGroup, SizeMismatchFailsAllRanksImmediately) {
   const LocalEndpoint endpoint(3);
   auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
   const UniqueFd member = endpoint.Connect();
-  ASSERT_TRUE(SendMessage(member.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+  ASSERT_OK(SendMessage(member.get(), HelloOf(endpoint.OptionsOf(1))));
   ASSERT_EQ(NextMessage(member.get()).kind, LocalMessageKind::kWelcome);
   auto other = endpoint.OptionsOf(2);
   other.size = 4;
@@ -191,7 +192,7 @@ TEST(HostGroup, InvalidHelloIsReportedToBothEnds) {
     Hello hello = HelloOf(endpoint.OptionsOf(1));
     hello.rank = claim.rank;
     hello.version = claim.version;
-    ASSERT_TRUE(SendMessage(fd.get(), hello).ok());
+    ASSERT_OK(SendMessage(fd.get(), hello));
     ExpectError(FormHostGroup(endpoint.OptionsOf(0)), StatusCode::kInvalidArgument, claim.text);
     const LocalRendezvousMessage message = NextMessage(fd.get());
     EXPECT_NE(message.cause().message().find(claim.text), std::string::npos) << claim.text;
@@ -212,12 +213,12 @@ TEST(HostGroup, DisconnectedRankIsReplaced) {
   const LocalEndpoint endpoint(2);
   {
     const UniqueFd closed_before_accept = endpoint.Connect();
-    ASSERT_TRUE(SendMessage(closed_before_accept.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+    ASSERT_OK(SendMessage(closed_before_accept.get(), HelloOf(endpoint.OptionsOf(1))));
   }
   auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
   {
     const UniqueFd dies_when_ready = endpoint.Connect();
-    ASSERT_TRUE(SendMessage(dies_when_ready.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+    ASSERT_OK(SendMessage(dies_when_ready.get(), HelloOf(endpoint.OptionsOf(1))));
     ASSERT_EQ(NextMessage(dies_when_ready.get()).kind, LocalMessageKind::kWelcome);
   }
   std::vector<Result<HostGroup>> results = FormTogether({endpoint.OptionsOf(1)});
@@ -235,7 +236,7 @@ TEST(HostGroup, UnauthenticatedConnectionsNeitherJoinNorDelay) {
   const UniqueFd wrong_key = endpoint.Connect();
   Hello hello = HelloOf(endpoint.OptionsOf(1));
   hello.key[31] ^= std::byte{1};
-  ASSERT_TRUE(SendMessage(wrong_key.get(), hello).ok());
+  ASSERT_OK(SendMessage(wrong_key.get(), hello));
   const auto start = SteadyClock::Instance().Now();
   ExpectGroup(FormTogether(endpoint));
   EXPECT_LT(SteadyClock::Instance().Now() - start, seconds(2))
@@ -251,7 +252,7 @@ TEST(HostGroup, RankMayPauseBeforeItsHello) {
   {
     const UniqueFd slow = endpoint.Connect();
     EXPECT_FALSE(AwaitSocket(slow.get(), POLLIN, Now() + std::chrono::milliseconds(2300)));
-    ASSERT_TRUE(SendMessage(slow.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+    ASSERT_OK(SendMessage(slow.get(), HelloOf(endpoint.OptionsOf(1))));
     EXPECT_EQ(NextMessage(slow.get()).kind, LocalMessageKind::kWelcome);
   }
   EXPECT_TRUE(FormHostGroup(endpoint.OptionsOf(1)).has_value());
@@ -275,7 +276,7 @@ TEST(HostGroup, PublishedErrorEndsTheWait) {
   const Status error(StatusCode::kInvalidArgument, "SLURM_PROCID='x' is not a number");
   const TimePoint deadline = SteadyClock::Instance().Now() + seconds(20);
   const Status published = PublishErrorToHostGroup(known.rendezvous, known.key, error, deadline);
-  EXPECT_TRUE(published.ok()) << published.ToString();
+  EXPECT_OK(published);
   ExpectError(waiting.get(), StatusCode::kInvalidArgument, "SLURM_PROCID='x' is not a number");
 }
 
@@ -284,7 +285,7 @@ TEST(HostGroup, PublishedErrorWithoutTheKeyIsIgnored) {
   const HostGroupOptions known = endpoint.OptionsOf(0);
   const Status error(StatusCode::kInvalidArgument, "nothing");
   const TimePoint deadline = SteadyClock::Instance().Now() + seconds(20);
-  EXPECT_TRUE(PublishErrorToHostGroup(known.rendezvous, JobKey(), error, deadline).ok());
+  EXPECT_OK(PublishErrorToHostGroup(known.rendezvous, JobKey(), error, deadline));
   ExpectGroup(FormTogether(endpoint));
 }
 
@@ -339,11 +340,10 @@ TEST(HostGroup, AttachFailureFailsAllRanksImmediately) {
   const LocalEndpoint endpoint(2);
   auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
   const UniqueFd fd = endpoint.Connect();
-  ASSERT_TRUE(SendMessage(fd.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+  ASSERT_OK(SendMessage(fd.get(), HelloOf(endpoint.OptionsOf(1))));
   ASSERT_EQ(NextMessage(fd.get()).kind, LocalMessageKind::kWelcome);
-  ASSERT_TRUE(SendMessage(fd.get(), LocalRendezvousMessage::FromError(
-                                        Status(StatusCode::kResource, "out of memory")))
-                  .ok());
+  ASSERT_OK(SendMessage(
+      fd.get(), LocalRendezvousMessage::FromError(Status(StatusCode::kResource, "out of memory"))));
   ExpectError(root.get(), StatusCode::kResource,
               fmt::format("rank 1 (pid {}) cannot join: out of memory", getpid()));
 }

@@ -9,6 +9,7 @@
 
 #include "hora/membership/rank_info.h"
 #include "membership/store_job.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -190,7 +191,7 @@ TEST(JobGroup, RelayedAddressesConnectAllRanks) {
       endpoint->TakeCompletions(completions);
       std::this_thread::yield();
     }
-    for (const Completion& each : completions) EXPECT_TRUE(each.status.ok()) << each.peer;
+    for (const Completion& each : completions) EXPECT_OK(each.status) << each.peer;
     Close(*group);
   });
 }

@@ -17,6 +17,7 @@
 #include "hora/net/socket/tcp_socket.h"
 #include "membership/store_job.h"
 #include "support/listen_at.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -64,7 +65,7 @@ TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
     EXPECT_FALSE(AwaitSocket(stream.fd(), POLLIN, late)) << "the client did not wait for the reply";
     const auto reply =
         EncodeStoreMessage(ErrorReply{Status(StatusCode::kTimeout, "the key was not set")});
-    EXPECT_TRUE(stream.Send(*reply).ok());
+    EXPECT_OK(stream.Send(*reply));
   });
   const auto store = ConnectToStore(listener->address().ToString(), 0, SampleCredentials(),
                                     SecurityMode::kTls, In(seconds(20)));

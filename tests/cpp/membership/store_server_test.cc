@@ -12,6 +12,7 @@
 #include "hora/net/socket/tcp_socket.h"
 #include "membership/store_job.h"
 #include "support/listen_at.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -74,7 +75,7 @@ TEST_P(StoreTest, FourRanksRendezvousRepeatedly) {
 }
 
 TEST_P(StoreTest, LaterAttemptKeepsTheMeasuredRacks) {
-  ASSERT_TRUE(job_.Connect(0)->Set(kMeasuredRacksKey, "h1/h2/*").ok());
+  ASSERT_OK(job_.Connect(0)->Set(kMeasuredRacksKey, "h1/h2/*"));
   EXPECT_EQ(job_.Connect(0, 1)->Get(kMeasuredRacksKey, In(seconds(20))).value(), "h1/h2/*");
 }
 
@@ -85,7 +86,7 @@ TEST_P(StoreTest, LaterAttemptStartsWithEmptyStateAndItsOwnSize) {
     const auto result = store->Rendezvous(rank, 4, "", In(seconds(20)));
     ASSERT_TRUE(result) << result.error().ToString();
     if (rank == 0) first = result->generation;
-    EXPECT_TRUE(store->Set("key", "old").ok());
+    EXPECT_OK(store->Set("key", "old"));
   });
   const auto straggler = job_.Connect(3);
   const auto expect_stale_attempt = [](const Status& status) {
@@ -142,7 +143,7 @@ TEST_P(StoreTest, PublishedErrorFailsTheRendezvous) {
         job_.address().ToString(), 1, SampleCredentials(), GetParam(),
         Status(StatusCode::kInvalidArgument, "rank 1 on h2 has no disk", ErrorReason::kPeerExited),
         In(seconds(20)));
-    EXPECT_TRUE(published.ok()) << published.ToString();
+    EXPECT_OK(published);
   });
   const TimePoint soon = In(seconds(10));
   const auto result = store->Rendezvous(0, 2, "", In(seconds(60)));
@@ -170,11 +171,11 @@ TEST_P(StoreTest, KeysAreSetReplacedAndWaitedFor) {
     ASSERT_NE(store, nullptr);
     if (rank == 0) {
       const std::string large(kMaxStoreValueBytes, 'v');
-      EXPECT_TRUE(store->Set("large", large).ok());
+      EXPECT_OK(store->Set("large", large));
       EXPECT_EQ(*store->Get("large", In(seconds(20))), large);
-      EXPECT_TRUE(store->Set("large", std::string("a\0b", 3)).ok());
+      EXPECT_OK(store->Set("large", std::string("a\0b", 3)));
       EXPECT_EQ(*store->Get("large", In(seconds(20))), std::string("a\0b", 3));
-      EXPECT_TRUE(store->Set("go", "now").ok());
+      EXPECT_OK(store->Set("go", "now"));
     } else {
       const auto value = store->Get("go", In(seconds(20)));
       ASSERT_TRUE(value) << value.error().ToString();
@@ -193,7 +194,7 @@ TEST_P(StoreTest, RejectsOversizedRequests) {
                 .error()
                 .code(),
             StatusCode::kInvalidArgument);
-  EXPECT_TRUE(store->Set(std::string(kMaxStoreKeyBytes, 'k'), "").ok());
+  EXPECT_OK(store->Set(std::string(kMaxStoreKeyBytes, 'k'), ""));
 }
 
 TEST_P(StoreTest, ConcurrentCallsAreSerialized) {
@@ -201,7 +202,7 @@ TEST_P(StoreTest, ConcurrentCallsAreSerialized) {
   OnThreads(4, [&](int thread) {
     for (int i = 0; i < 50; ++i) {
       const std::string key = fmt::format("{}-{}", thread, i);
-      EXPECT_TRUE(store->Set(key, key).ok());
+      EXPECT_OK(store->Set(key, key));
       EXPECT_EQ(*store->Get(key, In(seconds(20))), key);
     }
   });
@@ -228,7 +229,7 @@ TEST_P(StoreTest, GetTimeoutNamesTheKey) {
   ASSERT_FALSE(value);
   EXPECT_EQ(value.error().code(), StatusCode::kTimeout);
   EXPECT_NE(value.error().message().find("the key 'never' was not set"), std::string::npos);
-  EXPECT_TRUE(store->Set("after", "it").ok());  // the connection is still usable
+  EXPECT_OK(store->Set("after", "it"));  // the connection is still usable
 }
 
 TEST_P(StoreTest, TimedOutRankMayRetry) {
@@ -325,10 +326,10 @@ TEST_P(StoreTest, ShutdownFailsWaitingClients) {
 
 TEST_P(StoreTest, ClientReconnectsToARestartedStore) {
   const auto store = job_.Connect(0);
-  EXPECT_TRUE(store->Set("key", "old").ok());
+  EXPECT_OK(store->Set("key", "old"));
   job_.Stop();
   job_.Start(job_.address());
-  EXPECT_TRUE(store->Set("key", "new").ok());
+  EXPECT_OK(store->Set("key", "new"));
   EXPECT_EQ(*store->Get("key", In(seconds(20))), "new");
 }
 

@@ -16,6 +16,7 @@
 #include "hora/net/socket/address.h"
 #include "hora/net/socket/tcp_socket.h"
 #include "membership/bootstrap_fixture.h"
+#include "support/status_assertions.h"
 
 namespace hora::bootstrap {
 namespace {
@@ -62,7 +63,7 @@ TEST_F(TcpStoreTest, Rank0GathersAllRecordsInOrderAndReplies) {
   for (int rank = 0; const RankRecord& record : records) EXPECT_EQ(record.rank, rank++);
   EXPECT_EQ(records.back().address, "127.0.0.1");
   EXPECT_FALSE(ThisProcessListensOn(port_));  // torch.distributed may need the port next
-  EXPECT_TRUE(store->Reply("hello").ok());
+  EXPECT_OK(store->Reply("hello"));
   for (auto& reply : replies) EXPECT_EQ(reply.get(), "hello");
 }
 
@@ -105,7 +106,7 @@ TEST_F(TcpStoreTest, EachRendezvousInOneServerGetsItsOwnReply) {
     auto reply = Request(1, 2);
     const auto store = Open(0, 2);
     ASSERT_TRUE(store->Gather({.size = 2}));
-    EXPECT_TRUE(store->Reply(text).ok());
+    EXPECT_OK(store->Reply(text));
     EXPECT_EQ(reply.get(), text);
   }
 }

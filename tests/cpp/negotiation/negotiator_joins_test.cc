@@ -3,6 +3,7 @@
 
 #include "hora/negotiation/negotiator.h"
 #include "negotiation/negotiator_tree.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -21,7 +22,7 @@ TEST(Join, AllreduceExcludesJoinedRanks) {
   for (int rank = 0; rank < 7; ++rank) {
     ASSERT_EQ(tree.outcome(rank).executed.size(), 1u) << rank;
     EXPECT_EQ(tree.outcome(rank).executed[0].absent, RankSet::Of({1, 5}));
-    EXPECT_TRUE(tree.outcome(rank).executed[0].error.ok());
+    EXPECT_OK(tree.outcome(rank).executed[0].error);
     EXPECT_EQ(tree[rank].cached_count(), 0u);  // a response with absent ranks is not cached
   }
   EXPECT_EQ(tree[1].pending_count(), 1u);
@@ -186,7 +187,7 @@ TEST(Join, LateSubmissionRacingWithEndOfJoinNeedsAllRanks) {
   for (int rank = 0; rank < 4; ++rank) {
     ASSERT_EQ(tree.outcome(rank).executed.size(), 2u);
     EXPECT_TRUE(tree.outcome(rank).executed[1].absent.empty());
-    EXPECT_TRUE(tree.outcome(rank).failure.ok());
+    EXPECT_OK(tree.outcome(rank).failure);
   }
 }
 
@@ -226,7 +227,7 @@ TEST(Join, JoinDoesNotStallWhileOtherRanksProgress) {
   }
   for (int rank = 0; rank < 3; ++rank) {
     EXPECT_TRUE(tree.outcome(rank).stalled.empty());
-    EXPECT_TRUE(tree.outcome(rank).failure.ok());
+    EXPECT_OK(tree.outcome(rank).failure);
   }
   tree.Advance(seconds(301));  // no rank submits anything
   EXPECT_EQ(tree.outcome(0).failure.code(), StatusCode::kStalled);

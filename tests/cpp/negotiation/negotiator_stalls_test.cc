@@ -3,6 +3,7 @@
 #include "hora/negotiation/error_format.h"
 #include "hora/negotiation/negotiator.h"
 #include "negotiation/negotiator_tree.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -42,7 +43,7 @@ TEST(Stall, EveryRankReceivesOneSummaryOfTheMissingRanks) {
   tree.Advance(seconds(1000));
   for (int rank = 0; rank < 7; ++rank) {
     EXPECT_EQ(tree.outcome(rank).stalled.size(), 1u);
-    EXPECT_TRUE(tree.outcome(rank).failure.ok());
+    EXPECT_OK(tree.outcome(rank).failure);
   }
 }
 
@@ -66,7 +67,7 @@ TEST(Stall, TimerOfASpeculativeOperationStartsWhenARankWaits) {
     tree.Advance(seconds(290));
     ASSERT_EQ(tree.outcome(0).stalled.size(), 1u);
     EXPECT_EQ(tree.outcome(0).stalled[0].waited_ms, 10250u);
-    EXPECT_TRUE(tree.outcome(0).failure.ok());
+    EXPECT_OK(tree.outcome(0).failure);
     tree.Advance(seconds(2));
     EXPECT_EQ(tree.outcome(0).failure.reason(), ErrorReason::kNeverSubmitted);
     EXPECT_EQ(tree.outcome(0).failure.ranks(), RankSet::Of(2));
@@ -106,7 +107,7 @@ TEST(Stall, AbortListsAllMissingRanksForAnyWarningTime) {
     NegotiatorTree tree(4, Limits(warning, /*abort=*/seconds(5)));
     for (const int rank : {0, 2}) tree.Submit(rank, Allreduce("x"));
     tree.Advance(milliseconds(4999));
-    EXPECT_TRUE(tree.outcome(0).failure.ok());
+    EXPECT_OK(tree.outcome(0).failure);
     tree.Advance(seconds(1));
     for (int rank = 0; rank < 4; ++rank) {
       const Status& failure = tree.outcome(rank).failure;
@@ -124,7 +125,7 @@ TEST(Stall, TimeoutOfAnOperationReplacesTheStallTimeout) {
       request.timeout = timeout;
       tree.Submit(waiting, request);
       tree.Advance(timeout - milliseconds(1));
-      EXPECT_TRUE(tree.outcome(waiting).failure.ok()) << tree.outcome(waiting).failure.ToString();
+      EXPECT_OK(tree.outcome(waiting).failure);
       tree.Advance(milliseconds(2));
       EXPECT_EQ(tree.outcome(waiting).failure.reason(), ErrorReason::kNeverSubmitted);
     }
@@ -252,7 +253,7 @@ TEST(Stall, AllRanksFailWithTheCauseAfterTheAbortTimeout) {
   tree.Submit(0, Allreduce("x"));
   tree.Submit(1, Allreduce("x"));
   tree.Advance(seconds(299));
-  for (int rank = 0; rank < 3; ++rank) EXPECT_TRUE(tree.outcome(rank).failure.ok());
+  for (int rank = 0; rank < 3; ++rank) EXPECT_OK(tree.outcome(rank).failure);
   tree.Advance(seconds(2));
   for (int rank = 0; rank < 3; ++rank) {
     EXPECT_EQ(tree.outcome(rank).failure.code(), StatusCode::kStalled);
@@ -298,7 +299,7 @@ TEST(Stall, RankAbortsIfTheRootIsUnresponsive) {
   tree[1].Submit(Allreduce("x"), start);
   tree[1].Tick(start + seconds(300));
   tree[1].Take(actions);
-  EXPECT_TRUE(actions.failure.ok());
+  EXPECT_OK(actions.failure);
   EXPECT_EQ(tree[1].NextDeadline(), start + seconds(300) + milliseconds(250));
   tree[1].Tick(start + seconds(300) + milliseconds(250));
   tree[1].Take(actions);
@@ -331,7 +332,7 @@ TEST(Stall, InfiniteAbortTimeoutOnlyWarns) {
   NegotiatorTree tree(2, Limits(seconds(1), Duration::max()));
   tree.Submit(0, Allreduce("x"));
   tree.Advance(std::chrono::hours(1));
-  EXPECT_TRUE(tree.outcome(0).failure.ok());
+  EXPECT_OK(tree.outcome(0).failure);
   EXPECT_EQ(tree.outcome(1).stalled.size(), 1u);
 }
 

@@ -4,6 +4,7 @@
 
 #include "hora/base/check.h"
 #include "negotiation/negotiator_tree.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -183,7 +184,7 @@ TEST(Negotiator, AlltoallIgnoresFirstDimension) {
     }
     tree.Settle();
     const Response& response = tree.outcome(0).executed.back();
-    EXPECT_TRUE(response.error.ok());
+    EXPECT_OK(response.error);
     EXPECT_EQ(response.params.shape, (Shape{0, 3}));
     EXPECT_TRUE(response.first_dims.empty());
     EXPECT_EQ(tree[0].agreement_count(), static_cast<std::uint64_t>(round + 1));
@@ -214,7 +215,7 @@ TEST(Negotiator, AlltoallHasSplitsOnlyIfEveryRankHasOne) {
     for (int rank = 0; rank < 4; ++rank) {
       ASSERT_EQ(tree.outcome(rank).executed.size(), 1u);
       const Response response = std::exchange(tree.outcome(rank).executed, {}).front();
-      EXPECT_TRUE(response.error.ok());
+      EXPECT_OK(response.error);
       EXPECT_EQ(response.first_dims, std::ranges::count(splits, kUnequal) == 0 ? splits : Splits());
     }
   }
@@ -277,13 +278,13 @@ TEST(Negotiator, MismatchFailsOnlyThatOperationOnEveryRank) {
           last.error.message(),
           "allreduce 'grad.w': ranks disagree on shape: ranks 0, 2-3: [2, 3]; rank 1: [3, 2]. "
           "Submit the same shape on every rank.");
-      EXPECT_TRUE(tree.outcome(rank).failure.ok());
+      EXPECT_OK(tree.outcome(rank).failure);
       EXPECT_EQ(tree[rank].cached_count(), 0u);
       EXPECT_EQ(tree[rank].pending_count(), 0u);
     }
     tree.SubmitEverywhere(Allreduce("grad.w", {2, 3}));
     tree.Settle();
-    EXPECT_TRUE(tree.outcome(3).executed.back().error.ok());
+    EXPECT_OK(tree.outcome(3).executed.back().error);
     EXPECT_EQ(tree[3].cached_count(), 1u);
   }
 }
@@ -318,7 +319,7 @@ TEST(Negotiator, ShutdownRejectsPendingAndLaterSubmissions) {
     tree.Submit(rank, Allreduce("y"));
     tree.Settle();
     EXPECT_EQ(tree.outcome(rank).rejected.at("y").code(), StatusCode::kShutDown);
-    EXPECT_TRUE(tree.outcome(rank).failure.ok());
+    EXPECT_OK(tree.outcome(rank).failure);
   }
 }
 

@@ -12,6 +12,7 @@
 
 #include "hora/negotiation/negotiator.h"
 #include "hora/wire/serialization.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 
@@ -83,7 +84,7 @@ class NegotiatorTree {
     Outcome& out = outcome(rank);
     for (auto& [neighbor, message, urgent] : actions.send) {
       std::vector<std::byte> frame;
-      EXPECT_TRUE(Encode(message, frame).ok());
+      EXPECT_OK(Encode(message, frame));
       Result<ControlMessage> decoded = Decode(frame);
       ASSERT_TRUE(decoded.has_value()) << decoded.error().ToString();
       EXPECT_EQ(*decoded, message);

@@ -2,6 +2,8 @@
 
 #include <gtest/gtest.h>
 
+#include "support/status_assertions.h"
+
 namespace hora {
 namespace {
 
@@ -38,10 +40,10 @@ const Response kCached = Cached();
 
 TEST(ReadinessTable, SlotIsReadyWhenAllContributorsReportIt) {
   ReadinessTable table = Table();
-  EXPECT_TRUE(table.AddSlots(0, RankSet::Of({1, 70})).ok());
-  EXPECT_TRUE(table.AddSlots(1, RankSet::Of({1, 70})).ok());
+  EXPECT_OK(table.AddSlots(0, RankSet::Of({1, 70})));
+  EXPECT_OK(table.AddSlots(1, RankSet::Of({1, 70})));
   EXPECT_FALSE(table.has_ready());
-  EXPECT_TRUE(table.AddSlot(2, 70).ok());
+  EXPECT_OK(table.AddSlot(2, 70));
   EXPECT_TRUE(table.has_ready());
   EXPECT_FALSE(table.AgreeSlots(RankSet::Of(70)));  // not reported to the parent yet
   EXPECT_EQ(table.TakeSlots(), RankSet::Of(70));
@@ -49,20 +51,20 @@ TEST(ReadinessTable, SlotIsReadyWhenAllContributorsReportIt) {
   EXPECT_FALSE(table.AgreeSlots(RankSet::Of({1, 70})));
   EXPECT_FALSE(table.AddSlot(0, 70).ok());  // still the same round
   EXPECT_TRUE(table.AgreeSlots(RankSet::Of(70)));
-  EXPECT_TRUE(table.AddSlot(0, 70).ok());
+  EXPECT_OK(table.AddSlot(0, 70));
   EXPECT_EQ(table.SubmittedRanks("?", 1), RankSet::Of({1, 2, 3}));
 }
 
 TEST(ReadinessTable, ExpandKeepsContributors) {
   ReadinessTable table = Table();
-  EXPECT_TRUE(table.AddSlot(1, 5).ok());
+  EXPECT_OK(table.AddSlot(1, 5));
   table.Expand(5, kCached);
   EXPECT_TRUE(table.IsExpanded(5));
   EXPECT_FALSE(table.AddRequest(1, table.Repeat(1, kCached)).ok());
-  EXPECT_TRUE(table.AddRequest(2, table.Repeat(2, kCached)).ok());
+  EXPECT_OK(table.AddRequest(2, table.Repeat(2, kCached)));
   SubtreeRequest own = MakeRequest(1, kCached.params);
   own.variants[0].first_dims = {{1, 99}};
-  EXPECT_TRUE(table.AddRequest(0, own).ok());
+  EXPECT_OK(table.AddRequest(0, own));
   EXPECT_TRUE(table.TakeSlots().empty());
   const auto requests = table.TakeRequests(kAll);
   ASSERT_EQ(requests.size(), 1u);
@@ -77,7 +79,7 @@ TEST(ReadinessTable, ExpandKeepsContributors) {
 TEST(ReadinessTable, ReadySlotExpandsToReadyRequest) {
   ReadinessTable table = Table();
   for (int contributor = 0; contributor < 3; ++contributor) {
-    EXPECT_TRUE(table.AddSlot(contributor, 5).ok());
+    EXPECT_OK(table.AddSlot(contributor, 5));
   }
   table.Expand(5, kCached);
   table.ForgetSlot(5);
@@ -90,7 +92,7 @@ TEST(ReadinessTable, ReadySlotExpandsToReadyRequest) {
 TEST(ReadinessTable, TakenSlotExpandsToTakenRequest) {
   ReadinessTable table = Table();
   for (int contributor = 0; contributor < 3; ++contributor) {
-    EXPECT_TRUE(table.AddSlot(contributor, 5).ok());
+    EXPECT_OK(table.AddSlot(contributor, 5));
   }
   table.TakeSlots();
   table.Expand(5, kCached);
@@ -98,15 +100,15 @@ TEST(ReadinessTable, TakenSlotExpandsToTakenRequest) {
   EXPECT_FALSE(table.has_ready());
   EXPECT_FALSE(table.AddRequest(0, table.Repeat(0, kCached)).ok());
   EXPECT_TRUE(table.AgreeName("w", -1, {}));
-  EXPECT_TRUE(table.AddRequest(0, table.Repeat(0, kCached)).ok());
+  EXPECT_OK(table.AddRequest(0, table.Repeat(0, kCached)));
 }
 
 TEST(ReadinessTable, VariantsAreIndependentOfArrivalOrder) {
   ReadinessTable forwards({{0, 1}, {1, 2}, {2, 3}});
   ReadinessTable backwards({{0, 1}, {1, 2}, {2, 3}});
   for (int rank = 0; rank < 3; ++rank) {
-    EXPECT_TRUE(forwards.AddRequest(rank, MakeRequest(rank, Shape{rank % 2})).ok());
-    EXPECT_TRUE(backwards.AddRequest(2 - rank, MakeRequest(2 - rank, Shape{rank % 2})).ok());
+    EXPECT_OK(forwards.AddRequest(rank, MakeRequest(rank, Shape{rank % 2})));
+    EXPECT_OK(backwards.AddRequest(2 - rank, MakeRequest(2 - rank, Shape{rank % 2})));
   }
   const auto requests = forwards.TakeRequests(kAll);
   EXPECT_EQ(requests, backwards.TakeRequests(kAll));
@@ -121,12 +123,12 @@ TEST(ReadinessTable, LateRequestStartsNextRound) {
   join.variants[0].ranks.Add(3);
   table.AddJoined(2);
   table.AddJoined(3);
-  EXPECT_TRUE(table.AddRequest(1, join).ok());
+  EXPECT_OK(table.AddRequest(1, join));
   table.Expand(5, kCached);
-  EXPECT_TRUE(table.AddRequest(0, table.Repeat(0, kCached)).ok());
-  EXPECT_TRUE(table.AddRequest(2, table.Repeat(2, kCached)).ok());
+  EXPECT_OK(table.AddRequest(0, table.Repeat(0, kCached)));
+  EXPECT_OK(table.AddRequest(2, table.Repeat(2, kCached)));
   ASSERT_EQ(table.TakeRequests(kAll).size(), 1u);
-  EXPECT_TRUE(table.AddRequest(1, table.Repeat(1, kCached)).ok());
+  EXPECT_OK(table.AddRequest(1, table.Repeat(1, kCached)));
   EXPECT_FALSE(table.AddRequest(1, table.Repeat(1, kCached)).ok());
   EXPECT_FALSE(table.AgreeName("w", 5, {}));
   EXPECT_FALSE(table.AgreeName("w", 5, RankSet::Of(2)));
@@ -135,9 +137,9 @@ TEST(ReadinessTable, LateRequestStartsNextRound) {
   EXPECT_TRUE(table.IsExpanded(5));
   EXPECT_EQ(table.SubmittedRanks("w", 5), RankSet::Of({2, 3}));
   table.EndJoin();
-  EXPECT_TRUE(table.AddRequest(0, table.Repeat(0, kCached)).ok());
+  EXPECT_OK(table.AddRequest(0, table.Repeat(0, kCached)));
   EXPECT_FALSE(table.has_ready());
-  EXPECT_TRUE(table.AddRequest(2, table.Repeat(2, kCached)).ok());
+  EXPECT_OK(table.AddRequest(2, table.Repeat(2, kCached)));
   ASSERT_EQ(table.TakeRequests(kAll).size(), 1u);
   EXPECT_TRUE(table.AgreeName("w", 5, {}));
   EXPECT_FALSE(table.IsExpanded(5));
@@ -149,9 +151,9 @@ TEST(ReadinessTable, EndJoinDropsPartialContributions) {
   table.AddJoined(4);
   SubtreeRequest join = MakeRequest(4, OpParams{.kind = OpKind::kJoin});
   join.name = kJoinName;
-  EXPECT_TRUE(table.AddRequest(2, join).ok());
-  EXPECT_TRUE(table.AddRequest(0, MakeRequest(1, Shape{2})).ok());
-  EXPECT_TRUE(table.AddRequest(1, MakeRequest(2, Shape{2})).ok());  // without rank 3
+  EXPECT_OK(table.AddRequest(2, join));
+  EXPECT_OK(table.AddRequest(0, MakeRequest(1, Shape{2})));
+  EXPECT_OK(table.AddRequest(1, MakeRequest(2, Shape{2})));  // without rank 3
   const auto taken = table.TakeRequests(kAll);
   ASSERT_EQ(taken.size(), 1u);
   EXPECT_EQ(taken[0].variants[0].ranks, RankSet::Of({1, 2}));
@@ -159,8 +161,8 @@ TEST(ReadinessTable, EndJoinDropsPartialContributions) {
   EXPECT_EQ(table.SubmittedRanks("w", -1), RankSet::Of(1));
   SubtreeRequest whole = MakeRequest(2, Shape{2});
   whole.variants[0].ranks.Add(3);
-  EXPECT_TRUE(table.AddRequest(1, whole).ok());
-  EXPECT_TRUE(table.AddRequest(2, MakeRequest(4, Shape{2})).ok());
+  EXPECT_OK(table.AddRequest(1, whole));
+  EXPECT_OK(table.AddRequest(2, MakeRequest(4, Shape{2})));
   EXPECT_EQ(table.TakeRequests(kAll).at(0).variants.at(0).ranks, RankSet::Of({1, 2, 3, 4}));
 }
 
@@ -169,8 +171,8 @@ TEST(ReadinessTable, JoinIsTakenLast) {
   table.AddJoined(0);
   SubtreeRequest join = MakeRequest(0, OpParams{.kind = OpKind::kJoin});
   join.name = kJoinName;
-  EXPECT_TRUE(table.AddRequest(0, join).ok());
-  EXPECT_TRUE(table.AddRequest(0, MakeRequest(0, Shape{1})).ok());
+  EXPECT_OK(table.AddRequest(0, join));
+  EXPECT_OK(table.AddRequest(0, MakeRequest(0, Shape{1})));
   EXPECT_EQ(table.TakeRequests(1).at(0).name, "w");
   EXPECT_EQ(table.TakeRequests(1).at(0).name, kJoinName);
   EXPECT_FALSE(table.has_ready());
@@ -181,7 +183,7 @@ TEST(ReadinessTable, TakeRequestsSplitsLargeBatches) {
   for (int i = 0; i < 100; ++i) {
     SubtreeRequest request = MakeRequest(0, Shape{1});
     request.name = std::to_string(i);
-    EXPECT_TRUE(table.AddRequest(0, std::move(request)).ok());
+    EXPECT_OK(table.AddRequest(0, std::move(request)));
   }
   std::vector<std::string> names;
   int batches = 0;

@@ -6,6 +6,7 @@
 
 #include "hora/wire/limits.h"
 #include "negotiation/negotiator_tree.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -45,7 +46,7 @@ Request Changed(Request request, const std::function<void(OpParams&)>& change) {
 
 TEST(RequestValidator, AgreementCarriesTheParameters) {
   const Response response = Decided({Allgather("x", 2), Allgather("x", 0), Allgather("x", 5)});
-  EXPECT_TRUE(response.error.ok());
+  EXPECT_OK(response.error);
   EXPECT_EQ(response.params, Allgather("x", 2).params);
   EXPECT_EQ(response.first_dims, (std::vector<std::int64_t>{2, 0, 5}));
 }
@@ -125,7 +126,7 @@ TEST(RequestValidator, MismatchUsesGlobalRanks) {
 TEST(RequestValidator, RanksWithoutRequestAreAbsent) {
   SubtreeRequest merged = MergeRequests({Allreduce("x"), Allreduce("x"), Allreduce("x")});
   Response response = Decide(merged, 5, {});
-  EXPECT_TRUE(response.error.ok());
+  EXPECT_OK(response.error);
   EXPECT_EQ(response.absent.ToString(), "3-4");
   merged.variants[0].params.kind = OpKind::kAlltoall;
   merged.variants[0].params.shape = {0};
@@ -189,7 +190,7 @@ TEST(RequestValidator, RejectsMatchingButInvalidRequests) {
   Request scalar = Changed(Allgather("x", 0), [](OpParams& p) { p.shape = {}; });
   EXPECT_EQ(Decided({scalar, scalar}).error.code(), StatusCode::kInvalidArgument);
   Request complex = Changed(Allreduce("c"), [](OpParams& p) { p.dtype = DType::kComplex64; });
-  EXPECT_TRUE(Decided({complex, complex}).error.ok());
+  EXPECT_OK(Decided({complex, complex}).error);
   complex.params.reduce_op = ReduceOp::kMax;
   EXPECT_EQ(Decided({complex, complex}).error.message(),
             "allreduce 'c': dtype complex64 cannot be reduced by max; convert the tensor first");
@@ -200,17 +201,16 @@ TEST(RequestValidator, RejectsMatchingButInvalidRequests) {
 }
 
 TEST(RequestValidator, CheckRequestEnforcesWireLimits) {
-  EXPECT_TRUE(CheckRequest(Allreduce("w")).ok());
+  EXPECT_OK(CheckRequest(Allreduce("w")));
   EXPECT_FALSE(CheckRequest(Allreduce(std::string(kMaxNameBytes + 1, 'n'))).ok());
   EXPECT_FALSE(CheckRequest(Allreduce("w", {-1})).ok());
   EXPECT_FALSE(CheckRequest(Allgather("w", -1)).ok());
   EXPECT_FALSE(CheckRequest(Allreduce(std::string(kJoinName))).ok());
   EXPECT_FALSE(CheckRequest({.name = "w", .params = {.kind = OpKind::kJoin}}).ok());
-  EXPECT_TRUE(
-      CheckRequest({.name = std::string(kJoinName), .params = {.kind = OpKind::kJoin}}).ok());
+  EXPECT_OK(CheckRequest({.name = std::string(kJoinName), .params = {.kind = OpKind::kJoin}}));
   EXPECT_EQ(CheckRequest(Group({{1}, {2}, {-1}})).message(),
             "allreduce 'g' (tensor 3 of 3): shape [-1]");
-  EXPECT_TRUE(CheckRequest(Group(std::vector<Shape>(kMaxGroupTensors))).ok());
+  EXPECT_OK(CheckRequest(Group(std::vector<Shape>(kMaxGroupTensors))));
   EXPECT_FALSE(CheckRequest(Group(std::vector<Shape>(kMaxGroupTensors + 1))).ok());
   EXPECT_FALSE(
       CheckRequest(Changed(Broadcast("b", 0), [](OpParams& p) { p.rest.emplace_back(); })).ok());

@@ -10,6 +10,7 @@
 
 #include "hora/net/socket/io.h"
 #include "net/connection.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -63,9 +64,9 @@ TEST_P(ChannelTest, CarriesEverySize) {
       {
         std::jthread writer([&, &from = a] { written = WriteAll(from, sent); });
         const Status read = ReadAll(b, got);
-        ASSERT_TRUE(read.ok()) << read.message();
+        ASSERT_OK(read);
       }
-      ASSERT_TRUE(written.ok()) << written.message();
+      ASSERT_OK(written);
       ASSERT_EQ(std::memcmp(sent.data(), got.data(), size), 0) << size;
     }
     std::byte none{};
@@ -87,7 +88,7 @@ TEST_P(ChannelTest, CarriesBothDirectionsAtOnce) {
     std::jthread reads_a([&, &to = a] { ends[2] = ReadAll(to, at_a); });
     std::jthread reads_b([&, &to = b] { ends[3] = ReadAll(to, at_b); });
   }
-  for (const Status& status : ends) EXPECT_TRUE(status.ok()) << status.message();
+  for (const Status& status : ends) EXPECT_OK(status);
   EXPECT_TRUE(at_a == other && at_b == one);
 }
 
@@ -143,7 +144,7 @@ TEST_P(ChannelTest, WriteResumesAfterTheSocketWasFull) {
 TEST_P(ChannelTest, HasUnreadReportsBufferedBytes) {
   auto [a, b] = Connect();
   const std::vector<std::byte> sent = RandomBytes(3000);
-  ASSERT_TRUE(WriteAll(a, sent).ok());
+  ASSERT_OK(WriteAll(a, sent));
   std::vector<std::byte> got(sent.size());
   std::size_t read = 0;
   while (read < sent.size()) {  // either the socket or the channel has more, until the end
@@ -162,10 +163,10 @@ TEST_P(ChannelTest, DisconnectIsAPeerFailureThatNamesThePeer) {
   Channel& a = ends.first;
   const std::string name = PeerName(a.fd());
   const std::vector<std::byte> last_message = RandomBytes(40'000);
-  ASSERT_TRUE(WriteAll(ends.second, last_message).ok());
+  ASSERT_OK(WriteAll(ends.second, last_message));
   { const Channel dies = std::move(ends.second); }
   std::vector<std::byte> got(last_message.size());
-  ASSERT_TRUE(ReadAll(a, got).ok());
+  ASSERT_OK(ReadAll(a, got));
   EXPECT_EQ(got, last_message);
   std::byte byte{};
   const auto read = a.Read(std::span(&byte, 1));
@@ -253,9 +254,9 @@ TEST_P(ChannelTest, DetectsRepeatedAndDroppedRecords) {
   for (const bool repeat : {true, false}) {
     Tapped tapped(GetParam());
     const std::vector<std::byte> sent = RandomBytes(50);
-    ASSERT_TRUE(WriteAll(tapped.sender, sent).ok());
+    ASSERT_OK(WriteAll(tapped.sender, sent));
     const std::vector<std::byte> first = tapped.Capture();
-    ASSERT_TRUE(WriteAll(tapped.sender, sent).ok());
+    ASSERT_OK(WriteAll(tapped.sender, sent));
     const std::vector<std::byte> second = tapped.Capture();
     if (repeat) tapped.Deliver(first);
     tapped.Deliver(repeat ? first : second);
@@ -267,7 +268,7 @@ TEST_P(ChannelTest, DetectsRepeatedAndDroppedRecords) {
 TEST_P(ChannelTest, EncryptsOnlyWithTls) {
   Tapped tapped(GetParam());
   const std::vector<std::byte> sent = RandomBytes(64);
-  ASSERT_TRUE(WriteAll(tapped.sender, sent).ok());
+  ASSERT_OK(WriteAll(tapped.sender, sent));
   const std::vector<std::byte> wire = tapped.Capture();
   const bool readable =
       std::search(wire.begin(), wire.end(), sent.begin(), sent.end()) != wire.end();

@@ -14,6 +14,7 @@
 #include "hora/net/secure/hello.h"
 #include "hora/net/socket/io.h"
 #include "net/connection.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -145,7 +146,7 @@ TEST_P(HandshakeTest, DialerThatGivesUpAfterTheListenerIsDoneOnlyEndsTheSocket) 
     Handshake dialer(std::move(a), Dials());
     do {
       ASSERT_EQ(dialer.Advance(), Progress::kWantsRead);
-      ASSERT_TRUE(listener.failure().ok());
+      ASSERT_OK(listener.failure());
     } while (listener.Advance() != Progress::kDone);
   }
   Channel channel = listener.Take();
@@ -187,7 +188,7 @@ TEST_P(HandshakeTest, VersionMismatchNamesBothVersions) {
   ASSERT_EQ(listener.Advance(), Progress::kFailed);
   EXPECT_EQ(listener.failure().code(), StatusCode::kInvalidArgument);
   EXPECT_NE(listener.failure().message().find("version 47"), std::string::npos);
-  EXPECT_NE(listener.failure().message().find("version 10;"), std::string::npos);
+  EXPECT_NE(listener.failure().message().find("version 11;"), std::string::npos);
   // The listener replies, so that the peer sees the mismatch too.
   EXPECT_EQ(ReceiveAll(remote.get()).size(), kHelloBytes);
 }

@@ -30,6 +30,7 @@
 #include "support/loopback.h"
 #include "support/random_bytes.h"
 #include "support/reset_connection.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace tcp_transport_test {
@@ -78,6 +79,11 @@ class Port {
     endpoint_->Flush();
     return last_id_;
   }
+  std::uint64_t SendBorrowed(int peer, const MessageTag& tag, ByteStream bytes) {
+    endpoint_->SendBorrowed(peer, tag, std::move(bytes), ++last_id_);
+    endpoint_->Flush();
+    return last_id_;
+  }
   std::uint64_t Receive(int peer, const MessageTag& tag, ByteStream into) {
     endpoint_->Receive(peer, tag, std::move(into), ++last_id_);
     endpoint_->Flush();
@@ -102,7 +108,7 @@ class Port {
   void ExpectOk(std::uint64_t id) { EXPECT_EQ(Await(id).status.ToString(), Status().ToString()); }
   Bytes AwaitPayload(int peer, const MessageTag& tag) {
     Completion completion = Await(Receive(peer, tag));
-    EXPECT_TRUE(completion.status.ok()) << completion.status.ToString();
+    EXPECT_OK(completion.status);
     return std::move(completion.payload);
   }
   bool AwaitWakes(int count) {
@@ -255,7 +261,7 @@ TEST_P(TcpTransportTest, MessagesOfEverySizeArrive) {
     const std::uint64_t receive = b.Receive(0, kTag, Over(got));
     a.ExpectOk(a.Send(1, kTag, Over(sent)));
     const Completion completion = b.Await(receive);
-    EXPECT_TRUE(completion.status.ok()) << completion.status.ToString();
+    EXPECT_OK(completion.status);
     EXPECT_EQ(completion.peer, 0);
     EXPECT_EQ(completion.message_bytes, size);
     EXPECT_TRUE(got == sent) << size;
@@ -491,6 +497,58 @@ TEST_P(TcpTransportTest, ChunkThatOvertakesItsAnnouncementWaits) {
   WriteFrame(primary,
              {.kind = Kind::kEager, .context = 1, .message = 2, .value = 100, .tag = kTag});
   EXPECT_EQ(port.AwaitPayload(1, kTag), sent);
+}
+
+Bytes ReadExactly(Channel& channel, std::size_t size) {
+  Bytes bytes(size);
+  for (std::span<std::byte> rest(bytes); !rest.empty();) {
+    if (!channel.HasUnread() && !AwaitSocket(channel.fd(), POLLIN, In(seconds(60)))) break;
+    rest = rest.subspan(channel.Read(rest).value());
+  }
+  return bytes;
+}
+
+// Skips the other frames, which must have no payload.
+Bytes ReadChunk(Channel& channel) {
+  for (;;) {
+    const Bytes header = ReadExactly(channel, kFrameHeaderBytes);
+    const TransportFrame frame =
+        DecodeTransportFrame(std::span(header).first<kFrameHeaderBytes>()).value();
+    if (frame.kind == Kind::kChunk) return ReadExactly(channel, frame.length);
+  }
+}
+
+// CTest label: tsan-ci
+TEST_P(TcpTransportTest, BorrowedMemoryIsCopiedOnlyWhenItsOperationEnds) {
+  options_.data = SecurityMode::kTls;
+  Listen(2);
+  Rank(0).Begin(5, addresses_);
+  Channel first = DialAsRank1(SecurityMode::kTls, {.kind = ChannelId::Kind::kData}).first;
+  const Bytes before = RandomBytes(100'000, 1), after = RandomBytes(100'000, 2);
+  Bytes canceled = before, closed = before, running = before;
+  const auto send = [&](Port& from, const MessageTag& tag, Bytes& bytes) {
+    const std::uint64_t id = from.SendBorrowed(1, tag, Over(bytes));
+    EXPECT_TRUE(ReadChunk(first) == before);
+    from.ExpectOk(id);
+  };
+  Port port(Rank(0), 1);
+  send(port, kOtherTag, running);
+  send(port, kTag, canceled);
+  port->Cancel(kTag.operation);
+  {
+    Port closing(Rank(0), 2);
+    send(closing, kOtherTag, closed);
+  }
+  for (Bytes* bytes : {&canceled, &closed, &running}) std::ranges::copy(after, bytes->begin());
+  Rank(0).Received();  // takes the transport's lock, which orders these writes before its reads
+
+  Channel second =
+      DialAsRank1(SecurityMode::kTls, {.kind = ChannelId::Kind::kData, .resumes = true}).first;
+  WriteFrame(second, {.kind = Kind::kResume, .value = 0});
+  EXPECT_TRUE(ReadChunk(second) == after);
+  EXPECT_TRUE(ReadChunk(second) == before);
+  EXPECT_TRUE(ReadChunk(second) == before);
+  WriteFrame(second, {.kind = Kind::kGoodbye});
 }
 
 // Returns the low watermark of the socket of this process that is connected to `channel`.
@@ -993,7 +1051,9 @@ void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::ui
       const ByteStream stream = InSegments(buffer, own, std::size_t{64} << own() % 16);
       if (rank == to && tag.operation == operation) expected.emplace_back(&buffer, content);
       posts.emplace_back([=, &port] {
-        const auto id = rank == from ? port.Send(to, tag, stream) : port.Receive(from, tag, stream);
+        const auto send = step % 3 == 0 ? &Port::Send : &Port::SendBorrowed;
+        const auto id =
+            rank == from ? (port.*send)(to, tag, stream) : port.Receive(from, tag, stream);
         return tag.operation == operation ? id : 0;
       });
     }
@@ -1009,6 +1069,7 @@ void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::ui
     }
     for (const std::uint64_t id : ids) port.ExpectOk(id);
     for (const auto& [got, content] : expected) ASSERT_TRUE(*got == content);
+    port->Cancel(operation);
     port->Retire(operation + 2);
   }
 }

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "hora/observe/observer_list.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -49,9 +50,9 @@ void RunOne(Observer& observer, const OpLabel& label) {
 
 TEST_F(TimelineFile, RecordsEveryPhaseOfAnOperation) {
   Timeline timeline(3);
-  ASSERT_TRUE(timeline.Start(path_, true).ok());
+  ASSERT_OK(timeline.Start(path_, true));
   RunOne(timeline, {.kind = OpKind::kAllreduce, .name = "grad.w"});
-  ASSERT_TRUE(timeline.Stop().ok());
+  ASSERT_OK(timeline.Stop());
   const std::string text = Read(path_);
   for (const char* part :
        {"\"rank 3\"", "\"allreduce.grad.w\"", "\"NEGOTIATE_ALLREDUCE\"", "\"ALLREDUCE\"",
@@ -67,9 +68,9 @@ TEST_F(TimelineFile, RecordsEveryPhaseOfAnOperation) {
 TEST_F(TimelineFile, RecordsNothingWhileItIsOff) {
   Timeline timeline(0);
   RunOne(timeline, {.name = "before"});
-  ASSERT_TRUE(timeline.Start(path_, false).ok());
+  ASSERT_OK(timeline.Start(path_, false));
   RunOne(timeline, {.name = "during"});
-  ASSERT_TRUE(timeline.Stop().ok());
+  ASSERT_OK(timeline.Stop());
   RunOne(timeline, {.name = "after"});
   const std::string text = Read(path_);
   EXPECT_EQ(text.find("before"), text.npos);
@@ -92,9 +93,9 @@ TEST_F(TimelineFile, StartFailsCleanlyWithoutAWriterThread) {
       << status.message();
   EXPECT_FALSE(timeline.on());
   EXPECT_EQ(timeline.Stop().code(), StatusCode::kInvalidArgument);
-  ASSERT_TRUE(timeline.Start(path_, false).ok());
+  ASSERT_OK(timeline.Start(path_, false));
   RunOne(timeline, {.name = "later"});
-  EXPECT_TRUE(timeline.Stop().ok());
+  EXPECT_OK(timeline.Stop());
   EXPECT_NE(Read(path_).find("later"), std::string::npos);
 }
 
@@ -106,15 +107,15 @@ TEST_F(TimelineFile, RejectsStopWhileOffAndUnwritablePaths) {
 
 TEST_F(TimelineFile, IsCompletedWhenAnotherOneIsStarted) {
   Timeline timeline(0);
-  ASSERT_TRUE(timeline.Start(path_, false).ok());
+  ASSERT_OK(timeline.Start(path_, false));
   RunOne(timeline, {.name = "x"});
   EXPECT_EQ(timeline.Start("/nowhere/at/all.json", false).code(), StatusCode::kResource);
   EXPECT_TRUE(Read(path_).ends_with("}\n]\n"));
   EXPECT_FALSE(timeline.on());
-  ASSERT_TRUE(timeline.Start(path_, false).ok());
-  ASSERT_TRUE(timeline.Start(path_, false).ok());  // the same file once more
+  ASSERT_OK(timeline.Start(path_, false));
+  ASSERT_OK(timeline.Start(path_, false));  // the same file once more
   RunOne(timeline, {.name = "y"});
-  EXPECT_TRUE(timeline.Stop().ok());
+  EXPECT_OK(timeline.Stop());
   EXPECT_TRUE(Read(path_).starts_with("["));
   EXPECT_NE(Read(path_).find("allreduce.y"), std::string::npos);
   EXPECT_EQ(timeline.Stop().code(), StatusCode::kInvalidArgument);
@@ -123,7 +124,7 @@ TEST_F(TimelineFile, IsCompletedWhenAnotherOneIsStarted) {
 TEST_F(TimelineFile, ReportsAFullDisk) {
   if (access("/dev/full", W_OK) != 0) GTEST_SKIP() << "no /dev/full";
   Timeline timeline(0);
-  ASSERT_TRUE(timeline.Start("/dev/full", false).ok());
+  ASSERT_OK(timeline.Start("/dev/full", false));
   RunOne(timeline, {.name = "x"});
   const Status status = timeline.Stop();
   EXPECT_EQ(status.code(), StatusCode::kResource);
@@ -133,7 +134,7 @@ TEST_F(TimelineFile, ReportsAFullDisk) {
 TEST_F(TimelineFile, IsCompleteAfterDestruction) {
   {
     Timeline timeline(0);
-    ASSERT_TRUE(timeline.Start(path_, false).ok());
+    ASSERT_OK(timeline.Start(path_, false));
     RunOne(timeline, {.name = "x"});
   }
   EXPECT_TRUE(Read(path_).ends_with("}\n]\n"));
@@ -153,8 +154,8 @@ TEST_F(TimelineFile, StartsAndStopsWhileOperationsRun) {
     });
   }
   for (int round = 0; round < 100; ++round) {
-    ASSERT_TRUE(timeline.Start(path_, round % 2 == 0).ok());
-    ASSERT_TRUE(timeline.Stop().ok());
+    ASSERT_OK(timeline.Start(path_, round % 2 == 0));
+    ASSERT_OK(timeline.Stop());
     const std::string text = Read(path_);
     ASSERT_TRUE(text.ends_with("}\n]\n")) << round;
     // Only phases that were open at Stop may lack their end event.

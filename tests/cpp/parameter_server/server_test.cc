@@ -11,6 +11,7 @@
 #include "hora/parameter_server/client.h"
 #include "hora/parameter_server/key_sharding.h"
 #include "support/loopback.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -107,7 +108,7 @@ TEST(ParameterServer, SynchronousWorkersReceiveTheMean) {
       for (std::uint64_t step = 0; step < 5; ++step) {
         auto tensors = model.Tensors(pushed);
         const Status status = client->Exchange(step, 1, tensors);
-        ASSERT_TRUE(status.ok()) << status.ToString();
+        ASSERT_OK(status);
         ASSERT_TRUE(model.IsAll(static_cast<float>(step + 1)));
       }
       EXPECT_EQ(client->staleness(), 0u);
@@ -136,7 +137,7 @@ TEST(ParameterServer, ErrorFeedbackBoundsTheCompressionError) {
         tensor.compression.inside_hosts = true;
       }
       const Status status = client->Exchange(step, 1, tensors);
-      ASSERT_TRUE(status.ok()) << status.ToString();
+      ASSERT_OK(status);
     }
     float max_error = 0;
     for (std::size_t i = 0; i < pushed.size(); ++i) {
@@ -168,7 +169,7 @@ TEST(ParameterServer, EveryPushIsAppliedOnceAcrossServerRestarts) {
     for (std::uint64_t step = 0; step < kSteps; ++step) {
       auto tensors = model.Tensors(Ones());
       const Status status = client->Exchange(step, 1, tensors);
-      EXPECT_TRUE(status.ok()) << status.ToString();
+      EXPECT_OK(status);
       ++steps;
       steps.notify_all();
     }
@@ -178,7 +179,7 @@ TEST(ParameterServer, EveryPushIsAppliedOnceAcrossServerRestarts) {
   restarts.join();
   Model model;
   auto tensors = model.Tensors();
-  ASSERT_TRUE(job.Connect(0)->Read(tensors).ok());
+  ASSERT_OK(job.Connect(0)->Read(tensors));
   EXPECT_TRUE(model.IsAll(kSteps)) << model.small[0];
 }
 
@@ -198,10 +199,10 @@ TEST(ParameterServer, MomentsCanBeReadAndSeeded) {
     ServerJob job(1, {.workers = 1});
     const auto client = job.Connect(0);
     auto pushed = tensors();
-    ASSERT_TRUE(client->Exchange(0, 1, pushed).ok());
+    ASSERT_OK(client->Exchange(0, 1, pushed));
     EXPECT_EQ(model.small[0], expected);
     auto read = tensors();
-    ASSERT_TRUE(client->Read(read).ok());
+    ASSERT_OK(client->Read(read));
     EXPECT_EQ(read[0].updates, 2u);
   }
   EXPECT_EQ(momentum[0], 1.5f);
@@ -213,7 +214,7 @@ TEST(ParameterServer, PausedAndDisconnectedWorkersAreNotAwaited) {
     Model model;
     auto tensors = model.Tensors(Ones());
     const Status status = client.Exchange(step, 1, tensors);
-    EXPECT_TRUE(status.ok()) << status.ToString();
+    EXPECT_OK(status);
   };
   OnThreads(3, [&](int worker) {
     const auto client = job.Connect(static_cast<std::uint32_t>(worker));
@@ -232,10 +233,10 @@ TEST(ParameterServer, ResumedWorkerIsAwaitedAgain) {
   const auto resumed = job.Connect(1);
   Model model;
   auto tensors = model.Tensors(Ones());
-  ASSERT_TRUE(resumed->Read(tensors).ok());
+  ASSERT_OK(resumed->Read(tensors));
   resumed->Pause();
   resumed->Resume();
-  ASSERT_TRUE(resumed->Read(tensors).ok());
+  ASSERT_OK(resumed->Read(tensors));
   EXPECT_EQ(job.Connect(0)->Exchange(0, 1, tensors).code(), StatusCode::kStalled);
 }
 
@@ -244,12 +245,12 @@ TEST(ParameterServer, EditIsAppliedOnceAndKeepsLaterUpdates) {
   const auto client = job.Connect(0);
   Model model;
   auto pushed = model.Tensors(Ones());
-  ASSERT_TRUE(client->Exchange(0, 1, pushed).ok());
+  ASSERT_OK(client->Exchange(0, 1, pushed));
   const std::vector<float> fives(Ones().size(), 5);
   for (int repetition = 0; repetition < 2; ++repetition) {
     Model before_the_push;
     auto edited = before_the_push.Tensors(fives);
-    ASSERT_TRUE(client->Edit(1, edited).ok());
+    ASSERT_OK(client->Edit(1, edited));
     EXPECT_TRUE(before_the_push.IsAll(6));
   }
 }
@@ -261,7 +262,7 @@ TEST(ParameterServer, NewGroupDeletesOnlyTheGroupsOfItsLineage) {
     job.set_group((lineage << 32) + number);
     std::vector<float> values{seed};
     std::vector<SharedTensor> tensors{{.name = 1, .values = values}};
-    EXPECT_TRUE(job.Connect(0)->Read(tensors).ok());
+    EXPECT_OK(job.Connect(0)->Read(tensors));
     return values[0];
   };
   EXPECT_EQ(read(1, 0, 10), 10);
@@ -276,7 +277,7 @@ TEST(ParameterServer, StallErrorNamesTheLateWorker) {
   const auto late = job.Connect(1);
   Model late_model;
   auto read = late_model.Tensors();
-  ASSERT_TRUE(late->Read(read).ok());
+  ASSERT_OK(late->Read(read));
   Model model;
   auto tensors = model.Tensors(Ones());
   const Status status = job.Connect(0)->Exchange(3, 1, tensors);
@@ -291,7 +292,7 @@ TEST(ParameterServer, RejectsMismatchedSettingsAndLengths) {
   Model model;
   auto tensors = model.Tensors(Ones());
   const auto client = job.Connect(0);
-  ASSERT_TRUE(client->Exchange(0, 1, tensors).ok());
+  ASSERT_OK(client->Exchange(0, 1, tensors));
   const Status other = job.Connect(0, 4)->Exchange(1, 1, tensors);
   EXPECT_NE(other.message().find("ranks disagree about ParameterServer: worker 0 has 1 workers, "
                                  "staleness 4, damp true, the others 1 workers, staleness 0"),

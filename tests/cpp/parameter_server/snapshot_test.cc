@@ -7,6 +7,8 @@
 #include <filesystem>
 #include <vector>
 
+#include "support/status_assertions.h"
+
 namespace hora {
 namespace {
 
@@ -18,14 +20,12 @@ class SnapshotTest : public testing::Test {
   void Write(std::uint64_t shards) const {
     SnapshotWriter writer(path_);
     for (std::uint64_t key = 0; key < shards; ++key) {
-      ASSERT_TRUE(writer
-                      .Add(EncodeServerMessage(
-                          SavedMessage{.group = {.workers = 1},
-                                       .clocks = {key},
-                                       .shard = {.key = key, .data = std::array{1.0f, 2.0f}}}))
-                      .ok());
+      ASSERT_OK(writer.Add(EncodeServerMessage(
+          SavedMessage{.group = {.workers = 1},
+                       .clocks = {key},
+                       .shard = {.key = key, .data = std::array{1.0f, 2.0f}}})));
     }
-    ASSERT_TRUE(writer.Finish().ok());
+    ASSERT_OK(writer.Finish());
   }
   // Returns the number of shards before the end of the file or the corruption.
   std::uint64_t Read(bool is_whole = true) const {
@@ -51,7 +51,7 @@ TEST_F(SnapshotTest, KeepsTheOldFileUntilTheNewOneIsComplete) {
   Write(3);
   {
     SnapshotWriter writer(path_);
-    ASSERT_TRUE(writer.Add(EncodeServerMessage(SavedMessage{})).ok());
+    ASSERT_OK(writer.Add(EncodeServerMessage(SavedMessage{})));
     EXPECT_EQ(Read(), 3u);
   }
   EXPECT_EQ(Read(), 3u);

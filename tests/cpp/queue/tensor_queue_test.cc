@@ -8,6 +8,7 @@
 #include <thread>
 
 #include "hora/base/check.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -33,15 +34,15 @@ std::vector<std::string> NamesOf(const std::vector<TensorEntry*>& entries) {
 
 TEST(TensorQueue, DrainsInOrderOfSubmissionOnce) {
   TensorQueue queue;
-  ASSERT_TRUE(queue.Push(Entry("b")).ok());
-  ASSERT_TRUE(queue.Push(Entry("a")).ok());
+  ASSERT_OK(queue.Push(Entry("b")));
+  ASSERT_OK(queue.Push(Entry("a")));
   EXPECT_TRUE(queue.has_fresh());
   std::vector<TensorEntry*> fresh;
   queue.Drain(fresh);
   EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"b", "a"}));
   EXPECT_FALSE(queue.has_fresh());
   EXPECT_EQ(queue.pending(), 2u);
-  ASSERT_TRUE(queue.Push(Entry("c")).ok());
+  ASSERT_OK(queue.Push(Entry("c")));
   queue.Drain(fresh);
   EXPECT_EQ(NamesOf(fresh), (std::vector<std::string>{"b", "a", "c"}));
 }
@@ -52,9 +53,9 @@ TEST(TensorQueue, DrainWritesEachInputOnceAndWithoutTheLock) {
   TensorEntry entry = Entry("a");
   entry.write_input = [&] {
     ++writes;
-    EXPECT_TRUE(queue.Push(Entry("b")).ok());
+    EXPECT_OK(queue.Push(Entry("b")));
   };
-  ASSERT_TRUE(queue.Push(std::move(entry)).ok());
+  ASSERT_OK(queue.Push(std::move(entry)));
   EXPECT_EQ(writes, 0);
   std::vector<TensorEntry*> fresh;
   queue.Drain(fresh);
@@ -69,7 +70,7 @@ TEST(TensorQueue, DefersCallsInOrderUntilTheirNamesAreFree) {
   for (const char* name : {"a", "b", "a", "b", "a"}) {
     TensorEntry entry = Entry(name);
     entry.call.number = ++number;
-    ASSERT_TRUE(queue.Push(std::move(entry)).ok());
+    ASSERT_OK(queue.Push(std::move(entry)));
   }
   std::vector<TensorEntry*> first, second;
   queue.Drain(first);
@@ -95,10 +96,10 @@ TEST(TensorQueue, DefersGeneratedNamesAndAJoinBehindThem) {
     for (const char* name : {"a", "a", "a"}) {
       TensorEntry entry = generated(name);
       pushed.push_back(entry.handle);
-      ASSERT_TRUE(queue.Push(std::move(entry)).ok());
+      ASSERT_OK(queue.Push(std::move(entry)));
     }
     EXPECT_FALSE(queue.Push(Entry("a")).ok());
-    ASSERT_TRUE(queue.Push(Join("join")).ok());
+    ASSERT_OK(queue.Push(Join("join")));
     EXPECT_FALSE(queue.Push(Entry("b")).ok());
     if (closes) {
       EXPECT_EQ(queue.Close(Status(StatusCode::kShutDown, "over")).size(), 4u);
@@ -128,7 +129,7 @@ class CallsOnOneBuffer : public ::testing::Test {
     entry.request.name = name;
     entry.handle = std::make_shared<Handle>(name);
     entry.call.number = ++number_;
-    ASSERT_TRUE(queue_.Push(std::move(entry)).ok());
+    ASSERT_OK(queue_.Push(std::move(entry)));
   }
 
   Names Drain() {
@@ -178,20 +179,20 @@ TEST_F(CallsOnOneBuffer, EarlyCompletionReleasesTheMemory) {
 
 TEST(TensorQueue, ANameIsFreeAgainOnceRemoved) {
   TensorQueue queue;
-  ASSERT_TRUE(queue.Push(Entry("x")).ok());
+  ASSERT_OK(queue.Push(Entry("x")));
   const Status rejected = queue.Push(Entry("x"));
   EXPECT_EQ(rejected.code(), StatusCode::kInvalidArgument);
   EXPECT_NE(rejected.message().find("'x'"), std::string::npos);
   ASSERT_NE(queue.Find("x"), nullptr);
   EXPECT_EQ(queue.Remove(queue.Find("x"))->name(), "x");
   EXPECT_EQ(queue.Find("x"), nullptr);
-  EXPECT_TRUE(queue.Push(Entry("x")).ok());
+  EXPECT_OK(queue.Push(Entry("x")));
 }
 
 TEST(TensorQueue, RemovesManyInOrderWithoutMovingTheOthers) {
   TensorQueue queue;
   std::vector<TensorEntry*> first;
-  for (int i = 0; i < 300; ++i) ASSERT_TRUE(queue.Push(Entry("t" + std::to_string(i))).ok());
+  for (int i = 0; i < 300; ++i) ASSERT_OK(queue.Push(Entry("t" + std::to_string(i))));
   queue.Drain(first);
   std::vector<std::shared_ptr<Handle>> handles;
   queue.Remove(std::span(first).subspan(100, 100), handles);
@@ -199,7 +200,7 @@ TEST(TensorQueue, RemovesManyInOrderWithoutMovingTheOthers) {
   for (int i = 0; i < 100; ++i) EXPECT_EQ(handles[i]->name(), "t" + std::to_string(100 + i));
   EXPECT_EQ(queue.pending(), 200u);
   std::vector<TensorEntry*> second;
-  for (int i = 0; i < 100; ++i) ASSERT_TRUE(queue.Push(Entry("u" + std::to_string(i))).ok());
+  for (int i = 0; i < 100; ++i) ASSERT_OK(queue.Push(Entry("u" + std::to_string(i))));
   queue.Drain(second);
   EXPECT_EQ(queue.Find("t99"), first[99]) << "entries never move";
   EXPECT_EQ(queue.Find("t100"), nullptr);
@@ -208,8 +209,8 @@ TEST(TensorQueue, RemovesManyInOrderWithoutMovingTheOthers) {
 TEST(TensorQueue, PendingListsOperationsInSubmissionOrder) {
   TensorQueue queue;
   const TimePoint before = SteadyClock::Instance().Now() - std::chrono::milliseconds(20);
-  ASSERT_TRUE(queue.Push(Entry("b")).ok());
-  ASSERT_TRUE(queue.Push(Join("a")).ok());
+  ASSERT_OK(queue.Push(Entry("b")));
+  ASSERT_OK(queue.Push(Join("a")));
   const std::vector<PendingOperation> pending = queue.Pending();
   ASSERT_EQ(pending.size(), 2u);
   EXPECT_EQ(pending[0].name, "b");
@@ -224,8 +225,8 @@ TEST(TensorQueue, PendingListsOperationsInSubmissionOrder) {
 
 TEST(TensorQueue, RejectsSubmissionsWhileAJoinIsPending) {
   TensorQueue queue;
-  ASSERT_TRUE(queue.Push(Entry("before")).ok());
-  ASSERT_TRUE(queue.Push(Join("join")).ok());
+  ASSERT_OK(queue.Push(Entry("before")));
+  ASSERT_OK(queue.Push(Join("join")));
   for (const Status& rejected : {queue.Push(Entry("after")), queue.Push(Join("again"))}) {
     EXPECT_EQ(rejected.code(), StatusCode::kInvalidArgument);
     EXPECT_NE(rejected.message().find("has joined"), std::string::npos) << rejected.message();
@@ -233,7 +234,7 @@ TEST(TensorQueue, RejectsSubmissionsWhileAJoinIsPending) {
   queue.Remove(queue.Find("before"));
   EXPECT_FALSE(queue.Push(Entry("after")).ok());
   queue.Remove(queue.Find("join"));
-  EXPECT_TRUE(queue.Push(Entry("after")).ok());
+  EXPECT_OK(queue.Push(Entry("after")));
 }
 
 TEST(TensorQueue, FreshBytesCountEveryTensorOfAGroup) {
@@ -243,13 +244,13 @@ TEST(TensorQueue, FreshBytesCountEveryTensorOfAGroup) {
   TensorPair second;
   second.input = {.data = nullptr, .dtype = DType::kFloat64, .device = {}, .shape = Shape{2}};
   entry.rest.push_back(second);
-  ASSERT_TRUE(queue.Push(std::move(entry)).ok());
+  ASSERT_OK(queue.Push(std::move(entry)));
   EXPECT_EQ(queue.fresh_bytes(), 4u * 3 + 8u * 2);
 }
 
 TEST(TensorQueue, CloseReturnsPendingHandlesAndRejectsPushes) {
   TensorQueue queue;
-  ASSERT_TRUE(queue.Push(Entry("x")).ok());
+  ASSERT_OK(queue.Push(Entry("x")));
   const Status why(StatusCode::kShutDown, "gone");
   EXPECT_EQ(queue.Close(why).size(), 1u);
   EXPECT_EQ(queue.Push(Entry("y")), why);
@@ -267,7 +268,7 @@ TEST(TensorQueue, EveryPushOfManyThreadsIsDrainedExactlyOnce) {
     for (int t = 0; t < kThreads; ++t) {
       threads.emplace_back([&queue, t] {
         for (int i = 0; i < kEach; ++i) {
-          ASSERT_TRUE(queue.Push(Entry(std::to_string(t) + "." + std::to_string(i))).ok());
+          ASSERT_OK(queue.Push(Entry(std::to_string(t) + "." + std::to_string(i))));
         }
       });
     }

@@ -10,6 +10,7 @@
 #include "gtest/gtest.h"
 
 #include "hora/base/int_math.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -57,7 +58,7 @@ TEST_F(HostMemoryTest, CopyOnWriteMappingFollowsTheMemoryAndReportsItsOwnWrites)
   mapping->bytes().back() = std::byte{2};
   EXPECT_EQ(memory->bytes().back(), std::byte{1});
   EXPECT_TRUE(mapping->IsModified());
-  ASSERT_TRUE(mapping->Remap(memory, kOffset, Mode::kCopyOnWrite).ok());
+  ASSERT_OK(mapping->Remap(memory, kOffset, Mode::kCopyOnWrite));
   EXPECT_EQ(mapping->bytes().back(), std::byte{1});
   EXPECT_FALSE(mapping->IsModified());
 }
@@ -68,7 +69,7 @@ TEST_F(HostMemoryTest, DetachedMappingKeepsItsValues) {
   EXPECT_EQ(reinterpret_cast<std::uintptr_t>(mapping->bytes().data()) % kHugePage, kOffset);
   mapping->bytes().front() = std::byte{1};
   EXPECT_EQ(memory->bytes()[kOffset], std::byte{1});
-  ASSERT_TRUE(mapping->Detach().ok());
+  ASSERT_OK(mapping->Detach());
   memory->bytes()[kOffset] = std::byte{2};
   EXPECT_EQ(mapping->bytes().front(), std::byte{1});
   EXPECT_EQ(memory.use_count(), 1);

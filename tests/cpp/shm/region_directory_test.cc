@@ -20,6 +20,7 @@
 #include "gtest/gtest.h"
 
 #include "hora/shm/host_memory.h"
+#include "support/status_assertions.h"
 
 namespace hora {
 namespace {
@@ -128,7 +129,7 @@ TEST_F(RegionDirectoryTest, RacingMembersReuseMemoryThatTheKernelCannotFree) {
   members.clear();
   EXPECT_GE(AllocatedBytes(), 2 * kBytes);
   const auto memory = HostMemory::Open(*Attach(), 102, kBytes, 1).value();
-  EXPECT_TRUE(memory->Reserve(0, 1).ok());
+  EXPECT_OK(memory->Reserve(0, 1));
   EXPECT_LT(AllocatedBytes(), 3 * kBytes);
   EXPECT_EQ(Attach()->Open(101, kBytes, 1).value()->bytes().front(), std::byte{0});
 }

@@ -10,6 +10,8 @@
 #include <memory>
 #include <vector>
 
+#include "support/status_assertions.h"
+
 namespace hora {
 namespace {
 
@@ -29,7 +31,7 @@ class Ranks {
     ++number_;
     for (const auto& heap : heaps)
       regions.push_back(heap->Map(directory(), number_, bytes).value());
-    for (const Region& region : regions) EXPECT_TRUE(region->AllocateSlice().ok());
+    for (const Region& region : regions) EXPECT_OK(region->AllocateSlice());
     for (const Region& region : regions) region->MapPeerSlices();
     return regions;
   }
@@ -158,8 +160,8 @@ TEST(SymmetricMemory, ProcessSetsHaveSeparateMemory) {
   SymmetricHeap one(0, 0, 2), other(7, 0, 2);
   const Region first = one.Map(ranks.directory(), 1, 100).value();
   const Region second = other.Map(ranks.directory(), 1, 100).value();
-  ASSERT_TRUE(first->AllocateSlice().ok());
-  ASSERT_TRUE(second->AllocateSlice().ok());
+  ASSERT_OK(first->AllocateSlice());
+  ASSERT_OK(second->AllocateSlice());
   first->slice()[0] = std::byte{1};
   EXPECT_EQ(second->slice()[0], std::byte{0});
   EXPECT_EQ(other.Find(first->slice().data(), 1), nullptr);

@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 
 #include "sim/workload.h"
+#include "support/status_assertions.h"
 
 namespace hora::sim {
 namespace {
@@ -90,7 +91,7 @@ TEST_F(LedgerTest, DetectsDeadlockAndLostExecution) {
 TEST_F(LedgerTest, DetectsDoubleCompletionAndCacheMismatch) {
   ledger_.Submitted(0, MakeRequest(0, 0));
   ledger_.Rejected(0, Name(0), Status(StatusCode::kShutDown, "gone"));
-  EXPECT_TRUE(ledger_.ok());
+  EXPECT_OK(ledger_);
   ledger_.Rejected(0, Name(0), Status(StatusCode::kShutDown, "gone"));
   EXPECT_FALSE(ledger_.ok());
 
@@ -99,7 +100,7 @@ TEST_F(LedgerTest, DetectsDoubleCompletionAndCacheMismatch) {
   cache.Insert(std::make_shared<const Response>(ValidResponse(0)));
   second.Cached(0, 1, cache);
   second.Cached(1, 1, cache);
-  EXPECT_TRUE(second.ok());
+  EXPECT_OK(second);
   cache.Insert(std::make_shared<const Response>(ValidResponse(1)));
   second.Cached(1, 1, cache);
   EXPECT_EQ(second.violation(), "cache mismatch on rank 1 after 1 agreements");

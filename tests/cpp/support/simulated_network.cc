@@ -67,7 +67,7 @@ class SimulatedNetwork::State {
     std::size_t count = 0;
     for (const Rank& rank : ranks_) {
       for (const auto& [id, context] : rank.contexts) {
-        count += context.receives.size() + context.messages.size();
+        count += context.receives.size() + context.messages.size() + context.borrowed.size();
       }
     }
     return count;
@@ -100,6 +100,7 @@ class SimulatedNetwork::State {
     bool is_closed = false;
     EndpointOptions options;
     std::vector<MessagePointer> unflushed;
+    std::set<MessagePointer> borrowed;
     std::map<std::uint64_t, MessagePointer> sends;  // incomplete, by id
     std::multimap<Key, PostedReceive> receives;
     std::multimap<Key, MessagePointer> messages;  // unmatched, in the order of sending
@@ -120,6 +121,11 @@ class SimulatedNetwork::State {
 
     void Send(int peer, const MessageTag& tag, ByteStream bytes, std::uint64_t id) override {
       state_.Send(context_, peer, tag, std::move(bytes), id);
+    }
+    void SendBorrowed(int peer, const MessageTag& tag, ByteStream bytes,
+                      std::uint64_t id) override {
+      Send(peer, tag, std::move(bytes), id);
+      context_.borrowed.insert(context_.unflushed.back());
     }
     void Receive(int peer, const MessageTag& tag, ByteStream into, std::uint64_t id) override {
       state_.Receive(context_, {peer, tag}, {id, std::move(into)});
@@ -254,6 +260,7 @@ class SimulatedNetwork::State {
     if (is_dropped) return;
     message->to->messages.emplace(key, message);
     After(crosses ? kNetworkTicks + queued : 1, [this, message, key] {
+      if (message->from->borrowed.contains(message)) ReadAgain(*message);
       message->has_arrived = true;
       Match(*message->to, key);
     });
@@ -265,6 +272,11 @@ class SimulatedNetwork::State {
     message.memory.Gather(0, message.bytes.emplace(message.memory.size()));
     message.from->sends.erase(message.id);
     Complete(*message.from, {message.id, message.to->rank, {}, message.bytes->size()});
+  }
+
+  // Reads borrowed memory as late as the repair of a connection could.
+  static void ReadAgain(Message& message) {
+    if (message.bytes && !message.has_arrived) message.memory.Gather(0, *message.bytes);
   }
 
   void Match(Context& context, const Key& key) {
@@ -300,6 +312,10 @@ class SimulatedNetwork::State {
 
   template <class Selects>
   void Withdraw(Context& context, Selects selects) {
+    std::erase_if(context.borrowed, [&](const MessagePointer& message) {
+      if (selects(message->tag)) ReadAgain(*message);
+      return selects(message->tag);
+    });
     std::erase_if(context.receives, [&](const auto& item) { return selects(item.first.second); });
     std::erase_if(context.sends, [&](const auto& item) {
       if (selects(item.second->tag)) WithdrawSend(item.second);

@@ -7,6 +7,7 @@
 #include <string>
 
 #include "hora/wire/control_generated.h"
+#include "support/status_assertions.h"
 #include "wire/golden_frames.h"
 #include "wire/sample_messages.h"
 
@@ -15,7 +16,7 @@ namespace {
 
 std::vector<std::byte> Encoded(const ControlMessage& message) {
   std::vector<std::byte> frame;
-  EXPECT_TRUE(Encode(message, frame).ok());
+  EXPECT_OK(Encode(message, frame));
   return frame;
 }
 
