@@ -93,6 +93,11 @@ nav:
       - reference/launchers.md
       - reference/fault-tolerance.md
       - reference/gpus.md
+  - Development:
+      - development/testing.md
+      - development/extending.md
+      - development/benchmarking.md
+      - development/releasing.md
   - 中文:
       - 快速开始: zh/quickstart.md
       - torch.distributed 后端（DDP、FSDP）: zh/torch-distributed.md

@@ -250,15 +250,16 @@ def readme_size(root: Path) -> Iterator[Problem]:
         yield Problem(Path("README.md"), MAX_README_LINES + 1, message)
 
 
-def folder_lists(root: Path) -> Iterator[Problem]:
-    """Requires every core folder in the source listings, between csrc/hora and python/hora."""
-    folders = [path.name for path in sorted((root / "csrc/hora").glob("*")) if path.is_dir()]
-    for page in ("CONTRIBUTING.md", "docs/architecture.md"):
-        text = (root / page).read_text(encoding="utf-8") if (root / page).exists() else ""
-        listed = text.partition("csrc/hora")[2].partition("python/hora")[0]
-        for folder in folders if listed else ():
-            if not re.search(rf"\b{folder}\b", listed):
-                yield Problem(Path(page), 1, f"csrc/hora/{folder} is not listed")
+def source_map(root: Path) -> Iterator[Problem]:
+    """Requires every core folder on the map of the source, between csrc/hora and python/hora."""
+    page = Path("docs/architecture.md")
+    if not (root / page).exists():
+        return
+    text = (root / page).read_text(encoding="utf-8")
+    listed = text.partition("csrc/hora")[2].partition("python/hora")[0]
+    for folder in sorted((root / "csrc/hora").glob("*")):
+        if folder.is_dir() and not re.search(rf"\b{folder.name}\b", listed):
+            yield Problem(page, 1, f"csrc/hora/{folder.name} is not listed")
 
 
 def check(root: Path, changed: Changed = None) -> tuple[int, list[Problem]]:
@@ -272,7 +273,7 @@ def check(root: Path, changed: Changed = None) -> tuple[int, list[Problem]]:
     problems += untested_sources(root, sources)
     problems += confined_inspection(root, selected)
     problems += readme_size(root)
-    problems += folder_lists(root)
+    problems += source_map(root)
     problems += check_links(root)
     return len(selected), problems
 

@@ -64,15 +64,15 @@ def find_module(package: griffe.Module, path: str) -> griffe.Module | None:
 
 
 def public_modules(root: Path, package: griffe.Module) -> list[griffe.Module]:
-    """Returns the modules that the manual or the docstring of `hora` offer to programs.
+    """Returns the modules that the manual offers to programs, as docs/reference.md defines.
 
     The reference is part of the manual. A submodule that a public module exports is public too.
     """
-    text = "\n".join(path.read_text("utf-8") for pattern in MANUAL for path in root.glob(pattern))
+    pages = {path for pattern in MANUAL for path in root.glob(pattern)}
+    pages -= set(root.glob("docs/development/*.md"))  # These may name internal modules.
+    text = "\n".join(path.read_text("utf-8") for path in sorted(pages))
     text = re.sub(r"<!--.*?-->", "", text)
     paths = set(re.findall(r"(?:`|\bimport |\bfrom | -m )(hora(?:\.\w+)*)", text))
-    offer = re.search(r"Programs may import(.*)All other modules", package.docstring.value, re.S)
-    paths |= {f"hora.{name}" for name in re.findall(r"``(\w+)``", offer[1] if offer else "")}
     # A path may also name a function or a class, which belongs to the module before it.
     paths |= {path.rpartition(".")[0] for path in paths if not find_module(package, path)}
     modules = {}

@@ -28,6 +28,11 @@ def _sources(files: Files) -> Iterator[str]:
                 yield source
 
 
+def _page(source: str) -> str:
+    """Returns the path of a source's page. MkDocs would omit a name that starts with a dot."""
+    return f"sources/{source}.md".replace("/.", "/dot-")
+
+
 def _render(source: str) -> str:
     path = _ROOT / source
     if path.is_dir():
@@ -40,7 +45,7 @@ def on_files(files: Files, config: Any) -> Files:
     for source in sorted(set(_sources(files))):
         head = f"---\nsearch: {{exclude: true}}\nhide: [toc]\n---\n# {source}\n\n"
         content = head + _render(source)
-        files.append(File.generated(config, f"sources/{source}.md", content=content))
+        files.append(File.generated(config, _page(source), content=content))
     return files
 
 
@@ -52,6 +57,6 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
         source = _source(here, match[1])
         if not source or here.startswith("sources/"):
             return match[0]
-        return posixpath.relpath(f"sources/{source}.md", posixpath.dirname(here))
+        return posixpath.relpath(_page(source), posixpath.dirname(here))
 
     return _LINK.sub(redirect, markdown)

@@ -116,7 +116,7 @@ def main() -> int:
     for name in changed:
         print(f"{name} in PyTorch {version} differs from all reviewed versions")
     if changed:
-        print('See "Supporting a new PyTorch release" in CONTRIBUTING.md')
+        print('See "Supporting a new PyTorch release" in docs/development/releasing.md')
     return int(bool(changed))
 
 

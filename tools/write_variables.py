@@ -101,7 +101,8 @@ def table(variables: Iterable[Variable]) -> str:
 def options(root: Path) -> str:
     """Returns a table row for each CMake option, in file order."""
     rows = []
-    for path in (root / "CMakeLists.txt", *sorted((root / "cmake").glob("*.cmake"))):
+    modules = sorted((root / "cmake").glob("*.cmake"))
+    for path in (root / "CMakeLists.txt", root / "csrc/hora/CMakeLists.txt", *modules):
         text = path.read_text(encoding="utf-8")
         rows += [(name, default, what) for name, what, default in OPTION.findall(text)]
         rows += CACHED.findall(text)
@@ -114,7 +115,7 @@ def options(root: Path) -> str:
 DEFAULTS = {
     "": "none",
     "${SKBUILD}": "ON under pip",
-    "${PROJECT_IS_TOP_LEVEL}": "ON",
+    "${PROJECT_IS_TOP_LEVEL}": "ON, but OFF under pip",
     "${unity_default}": "ON in release builds",
 }
 

@@ -4,21 +4,15 @@ A PyTorch script starts with ``import hora.torch as hvd``. The top-level package
 framework, so that the launcher and the command line start quickly. Its operations accept arrays of
 any library (see ``hora.arrays``), and ``hora.run`` calls a Python function on several ranks.
 
-Programs may import these modules:
-
-- The APIs of the frameworks: ``torch``, ``tensorflow``, ``keras``, and ``horovod`` for old scripts.
-- What those APIs export: ``runtime``, ``process_sets``, ``arrays``, ``data``, ``elastic``,
-  ``codecs``, ``compression``, ``errors``, ``introspection`` and ``version``.
-- Launchers and trainers: ``launch``, ``ray``, ``spark``, ``integrations`` and ``recovery``.
-
-All other modules are internal. Four of them have similar names. From the lowest layer up:
+docs/reference.md defines the public API. Four of the internal modules have similar names.
+From the lowest layer up:
 
 - ``_internal`` has small modules that know nothing of ranks, such as lazy imports.
 - ``_core`` is the compiled binding of the C++ engine.
 - ``core`` is the Python code that ``runtime`` needs to call the engine. It imports no framework.
 - ``frameworks`` is above ``runtime``, and has the code that several frameworks' APIs share.
 
-CONTRIBUTING.md describes the remaining folders.
+docs/architecture.md describes the remaining folders.
 """
 
 import os

@@ -65,8 +65,9 @@ class Codec:
 
     def _raise_not_a_compressor(self, *_: Any) -> NoReturn:
         raise UsageError(
-            f"{self!r} works for DistributedOptimizer, allreduce and grouped_allreduce, outside of "
-            "torch.compile; pass Compression.fp16 or Compression.bf16 here"
+            f"{self!r} works for wrap_optimizer, DistributedOptimizer, allreduce and "
+            "grouped_allreduce, outside of torch.compile; pass Compression.fp16 or "
+            "Compression.bf16 here"
         )
 
     # Called only by operations that need a ``Compressor``.

@@ -31,6 +31,6 @@ def _report_if_unused(owner_pid: int) -> None:
     if not _has_reported and os.getpid() == owner_pid and not hasattr(sys, "last_value"):
         report(
             "nothing was compressed, because rank 0 has trained neither a DistributedDataParallel "
-            "model nor a PyTorch DistributedOptimizer. FSDP, TensorFlow, Keras and direct calls of "
+            "model nor a wrapped PyTorch optimizer. FSDP, TensorFlow, Keras and direct calls of "
             "collectives do not use this option"
         )

@@ -426,7 +426,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     ),
     "Performance": (
         _choice(COMPRESS, "none", ("none", "auto", *CODEC_NAMES),
-                "the codec of each DDP model and PyTorch `DistributedOptimizer` that has none; set "
+                "the codec of each DDP model and wrapped PyTorch optimizer that has none; set "
                 "it before `import torch`"),
         _engine(_bytes("HORA_FUSION_THRESHOLD_BYTES", 128 << 20,
                        "the maximum size of a fused batch; 0: no fusion")),

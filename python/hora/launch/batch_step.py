@@ -37,7 +37,7 @@ def run_srun(argv: Sequence[str], environ: Mapping[str, str], grace_s: float) ->
         env=environ,
         close_fds=False,
         start_new_session=True,  # Slurm also signals the process group of the batch script
-        preexec_fn=partial(_prepare_child, os.getpid(), mask),  # noqa: PLW1509 - one thread here
+        preexec_fn=partial(_prepare_child, os.getpid(), mask),  # noqa: PLW1509
     )
     deadline = None
     while srun.poll() is None:

@@ -117,7 +117,7 @@ NETWORK = (
             "interfaces or networks to listen on, as in eth0,10.0.0.0/8; each host uses every one "
             "that is up (default: all but loopback and link-local addresses)", "LIST"),
     Setting(("--compress",), "HORA_COMPRESS",
-            "compress the gradients of DDP models and of DistributedOptimizer between hosts: "
+            "compress the gradients of DDP models and of wrapped optimizers between hosts: "
             f"auto, {', '.join(CODEC_NAMES)} or none", "CODEC"),
     Setting(("--port-range",), "HORA_PORT_RANGE",
             "listen only on these TCP ports; allow 2 per rank of a host and 8 more", "LOW-HIGH"),

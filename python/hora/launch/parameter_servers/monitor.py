@@ -98,8 +98,7 @@ class Server:
             env=self._env,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
-            # Safe because the monitor has one thread.
-            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509
+            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - see die_with_parent
         )
         assert self._process.stdin
         return self._process.stdin

@@ -28,7 +28,11 @@ def become_subreaper() -> None:
 
 
 def die_with_parent(parent: int, signum: signal.Signals = signal.SIGKILL) -> None:
-    """Asks the kernel for ``signum`` when ``parent`` exits. Call it between fork and exec."""
+    """Asks the kernel for ``signum`` when ``parent`` exits.
+
+    It runs as a ``preexec_fn``, between fork and exec, in the child of a process with threads. It
+    must take no lock and import nothing, because another thread may have held that lock.
+    """
     _prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
     if os.getppid() != parent:  # the parent exited before the prctl call
         os._exit(128 + signum)

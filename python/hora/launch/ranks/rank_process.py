@@ -44,8 +44,7 @@ def spawn(
         bufsize=0,
         pass_fds=pass_fds,
         start_new_session=True,
-        # Safe because the launcher has one thread.
-        preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509
+        preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - see die_with_parent
     )
 
 

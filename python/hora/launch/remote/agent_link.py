@@ -51,7 +51,7 @@ class AgentLink:
             stderr=subprocess.PIPE,
             bufsize=0,
             start_new_session=True,  # the launcher forwards a terminal's Ctrl-C itself
-            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - one thread here
+            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - see die_with_parent
         )
         assert self._process.stdin and self._process.stdout and self._process.stderr
         self.pid = self._process.pid

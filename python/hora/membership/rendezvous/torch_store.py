@@ -41,6 +41,10 @@ class TorchStore:
     - ``replied``: rank 0 has written its reply.
 
     An error or the end of the round triggers all three events.
+
+    ``hvd.init()`` and the C++ API have no ``Store`` object, and must work without PyTorch. They
+    connect to MASTER_ADDR:MASTER_PORT themselves, and use the *sessions* of
+    csrc/hora/membership/bootstrap/rendezvous/tcp_store.cc.
     """
 
     def __init__(
