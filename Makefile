@@ -40,7 +40,7 @@ INSTALL := $(if $(IS_EDITABLE),$(EDITABLE_INSTALL),$(REGULAR_INSTALL))
 # In a fresh clone, `make run` uses a smaller setup and build.
 RUN_SETUP   := $(if $(wildcard $(SETUP)),$(SETUP),$(VENV)/.hora-run-setup)
 RUN_INSTALL := $(if $(IS_EDITABLE)$(wildcard $(INSTALL)),$(INSTALL),$(DEMO_INSTALL))
-TOOLS       := pyproject.toml tools/pins.txt $(wildcard tools/setup*.sh)
+TOOLS       := pyproject.toml tools/pins.txt tools/gc_tuning.py $(wildcard tools/setup*.sh)
 # The build outputs that `make develop` copies into the source tree.
 COMPILED := $(wildcard $(addprefix python/hora/,*.so include share sbom.cdx.json *_omitted.txt))
 files_in = $(shell find $(1) -type f -not -path '*/__pycache__/*' 2>/dev/null)
@@ -58,20 +58,25 @@ ROWS ?=
 REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
+# .ci/run sets TEST_RECORDS to the folder in which the tests record their outcomes.
+CTEST_RECORD = $(if $(TEST_RECORDS),--output-junit "$(TEST_RECORDS)/$@.xml")
 
-.PHONY: help help-all run setup build install develop install-newest-torch install-ecosystem-ci test-quick test test-all ci ci-full install-conda-python test-systems test-newest-ci test-cuda-ci test-extended test-cpp-extended test-torch-version test-newest test-oldest test-oldest_api test-versions test-cpp build-tests test-install test-slow test-schedulers test-differential test-simulations chaos soak test-cuda test-ecosystem test-ecosystem-ci check lint format build-gpu test-gpu test-launchers build-cuda-simulator \
-  bench-gpu asan asan-ci build-asan-ci tsan tsan-ci build-tsan-ci check-locks fuzz tidy test-arm wheels wheels-arm record-api release bench bench-codecs \
-  bench-algorithms bench-curves bench-ways docs pins clean
+# Every target with a description is a command.
+.PHONY: $(shell sed -nE 's/^([a-z_-]+):.* \x23\x23 .*/\1/p' Makefile)
 
 MAIN_TARGETS := run install develop test-quick test test-all check lint format docs clean
-FORMAT_HELP := sed -E 's/:.*\#\# /\t/' | expand -t 22
+FORMAT_HELP := sed -E 's/:.*\#\# /\t/' | expand -t 24
+
+##@ Help
 
 help: ## List the main targets
 	@for target in $(MAIN_TARGETS); do grep -h "^$$target:" $(MAKEFILE_LIST); done | $(FORMAT_HELP)
 	@printf '\nRun `make help-all` to list all targets.\n'
 
 help-all: ## List all targets
-	@grep -hE '^[a-z_-]+:.*## ' $(MAKEFILE_LIST) | $(FORMAT_HELP)
+	@grep -hE '^([a-z_-]+:.*## |##@ )' $(MAKEFILE_LIST) | sed -E 's/^[a-z]/  &/; s/^##@ (.*)/\n\1:/' | $(FORMAT_HELP)
+
+##@ Build and install
 
 run: $(RUN_INSTALL) ## Set up, build and run the demo: hora on 2 ranks compared with one process and Gloo
 	$(BIN)/horarun -np 2 --no-prefix $(BIN)/python examples/00_demo.py
@@ -106,51 +111,96 @@ $(EDITABLE_INSTALL): $(SETUP) $(CORE_SOURCES)
 	@tools/install.sh --editable $(BIN)/python $(BUILD_OPTIONS)
 	@touch $@
 
-test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2 ranks (6 minutes on 2 cores)
+clean: ## Remove the build outputs (keeps .venv)
+	rm -rf build dist site $(COMPILED) $(REGULAR_INSTALL) $(EDITABLE_INSTALL) $(DEMO_INSTALL)
+
+##@ Check the sources
+
+check: $(SETUP) ## Check layers, sizes and names
+	$(BIN)/python tools/check_layers.py
+	$(BIN)/python tools/check_tidy.py
+
+lint: $(SETUP) ## Check style and types: ruff, clang-format, codespell, mypy
+	tools/lint.sh
+
+format: $(SETUP) ## Format the sources
+	tools/lint.sh --fix
+
+check-headers: $(INSTALL) ## Check that each C++ header compiles alone
+	cmake --build build/release --target checkheaders
+
+check-sources: $(INSTALL) ## Run check, lint and check-headers
+	$(MAKE) -j 2 check lint check-headers
+
+check-locks: $(INSTALL) ## Check the lock annotations with clang (installs it as root; fails without)
+	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"
+	$(BIN)/python tools/check_locks.py
+
+tidy: $(SETUP) ## Run clang-tidy on every source
+	$(BIN)/python -m pip install --quiet clang-tidy==18.1.8
+	cmake --preset tidy
+	cmake --build --preset tidy
+
+##@ Test
+
+test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2 ranks
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh quick
 
-test: $(SETUP) ## Run the checks, the linters and the tests of every component (16 minutes on 2 cores)
-	$(MAKE) -j 2 check lint test-cpp
+test: test-cpp ## Test every component: the basic tier of the C++ and Python tests
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh basic
 	@find build/release/omitted -type f -printf 'make test: not tested: %f: ' -exec cat {} \;
 
-test-all: test ## Run test, test-extended and test-launchers
+test-extended: test-cpp-extended ## Run the extended tier: more rank counts and backends, and long jobs
+	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
+
+test-slow: $(INSTALL) ## Run the full tier, without other frameworks and GPUs: convergence, launchers, Slurm, Kubernetes
+	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
+	  -s --slow --tier full tests/python/parallel
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -v -p no:cacheprovider --slow --tier full \
+	  tests/python/{launch,integration} tests/chaos tests/python/ecosystem/test_kubernetes_cluster.py
+
+test-all: test ## Run test, test-extended and test-slow
 	$(MAKE) test-extended
-	$(MAKE) test-launchers
+	$(MAKE) test-slow
 
-ci: ## Run .ci/run, the checks that every commit must pass (needs root; about an hour on 2 slow cores)
-	.ci/run
+test-cpp: build-tests ## Run the basic C++ tests
+	ctest --preset release -LE extended $(CTEST_RECORD)
 
-ci-full: ## Run ci with all repeats and whole jobs, test-install, asan-ci and fuzz (up to 2 hours)
-	.ci/run --full
+test-cpp-extended: build-tests ## Run the extended C++ tests
+	ctest --preset release -L extended $(CTEST_RECORD)
+
+build-tests: $(INSTALL) ## Build the C++ tests in build/release
+	cmake --build build/release
 
 test-launchers: $(INSTALL) ## Run every kind of program under every launcher on two hosts (needs root)
 	$(BIN)/python -m pytest -v -p no:cacheprovider --slow tests/python/integration/rendezvous/test_launchers.py
 
-test-extended: test-cpp-extended ## Run the tests that test omits: more rank counts and backends, and long jobs
-	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
+test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, and the manifests on a Kubernetes control plane
+	$(BIN)/python -m pytest -q -p no:cacheprovider --slow \
+	  tests/python/integration/rendezvous/test_slurm_signals.py tests/python/ecosystem/test_kubernetes_cluster.py
 
-test-cpp-extended: build-tests ## Run the extended C++ tests
-	ctest --preset release -L extended
+##@ Continuous integration
 
-test-torch-version: $(INSTALL) ## Run the tests that depend on PyTorch's release and that test omits
-	tools/run_python_tests.sh torch_version
+ci: ## Run .ci/run, the checks that every commit must pass (needs root)
+	.ci/run
 
-install-newest-torch: $(SETUP) ## Install the newest PyTorch into build/torch/newest (3 GB)
-	tools/install_torch.sh newest
+ci-full: ## Run ci and every other test (needs root); STAGES="asan-ci fuzz" selects some stages
+	.ci/run $(or $(STAGES),--full)
 
-test-newest: $(INSTALL) ## Run the Python suite on the newest PyTorch (3 GB), except the basic tests that use no PyTorch
+##@ Other releases of PyTorch
+
+test-versions: RELEASES := oldest_api oldest newest
+test-versions: ## Test with the oldest and the newest PyTorch (3 GB each); RELEASES=oldest selects one
+	$(MAKE) $(addprefix test-,$(RELEASES))
+
+test-newest: $(INSTALL) ## Run the basic and extended tiers on the newest PyTorch (3 GB), except the basic tests that use no PyTorch
 	for suite in basic extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
-
-install-conda-python: $(INSTALL) ## Install conda-forge's newest Python, the newest PyTorch and hora into build/conda
-	tools/install_conda_python.sh $(BUILD_OPTIONS)
 
 test-newest-ci: install-conda-python ## Run the parts of test-newest that every commit must pass, on conda-forge's newest Python
 	PATH=$(CURDIR)/build/conda/venv/bin:$$PATH HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh ci
 
-test-systems: $(SETUP) ## As root, install and test hora on conda, Debian testing, uv and the oldest versions; SYSTEMS="conda uv" selects some
-	@HORA_SETUP_SYSTEMS=1 tools/setup_system.sh test "$(PYTHON)"
-	tools/test_systems.sh $(SYSTEMS)
+test-newest-rest: $(INSTALL) ## Run the parts of test-newest that test-newest-ci omits
+	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh rest newest
 
 test-oldest: $(INSTALL) ## Run the tests marked torch_version on the oldest PyTorch that the backend supports
 	tools/run_python_tests.sh torch_version oldest
@@ -158,15 +208,26 @@ test-oldest: $(INSTALL) ## Run the tests marked torch_version on the oldest PyTo
 test-oldest_api: $(INSTALL) ## Run the tests marked torch_api on the oldest PyTorch that hora.torch supports
 	tools/run_python_tests.sh torch_api oldest_api
 
-test-versions: RELEASES := oldest_api oldest newest
-test-versions: ## Test with the oldest and the newest PyTorch (3 GB each); RELEASES=oldest selects one
-	$(MAKE) $(addprefix test-,$(RELEASES))
+test-torch-version: $(INSTALL) ## Run the tests that depend on PyTorch's release and that test omits
+	tools/run_python_tests.sh torch_version
 
-test-cpp: build-tests ## Run the basic C++ tests
-	ctest --preset release -LE extended
+install-newest-torch: $(SETUP) ## Install the newest PyTorch into build/torch/newest (3 GB)
+	tools/install_torch.sh newest
 
-build-tests: $(INSTALL) ## Build the C++ tests in build/release
-	cmake --build build/release --target all checkheaders
+install-conda-python: $(INSTALL) ## Install conda-forge's newest Python, the newest PyTorch and hora into build/conda
+	tools/install_conda_python.sh $(BUILD_OPTIONS)
+
+##@ Other frameworks and systems
+
+test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
+	tools/test_ecosystem.sh "$(VENV)" all
+	tools/test_ecosystem.sh "$(VENV)" oldest
+
+test-ecosystem-ci: $(INSTALL) ## Run one job each of Transformers, Lightning, Keras, TensorFlow, Ray and Spark (needs Java)
+	tools/test_ecosystem.sh "$(VENV)" basic
+
+install-ecosystem-ci: $(SETUP) ## Install the frameworks of test-ecosystem-ci
+	tools/test_ecosystem.sh "$(VENV)" install
 
 # Tests the packaging, so it compiles without optimization.
 test-install: SETTINGS := build-type=Debug \
@@ -174,17 +235,75 @@ test-install: SETTINGS := build-type=Debug \
 test-install: $(SETUP) ## Build and install a wheel without root, GitHub, nvcc or -dev packages, and run the examples
 	tools/test_install.sh $(BIN)/python wheel $(addprefix --config-settings=cmake.,$(SETTINGS))
 
-test-slow: $(INSTALL) ## Test the convergence of each algorithm, compiled models, and restarts that lose a host (20 minutes)
-	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
-	  -s --slow -m slow tests/python/parallel
-	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q -p no:cacheprovider --slow -m slow \
-	  tests/python/launch/test_restarts.py tests/python/integration/rendezvous/test_slurm.py \
-	  tests/python/integration/recovery/test_trainer_commits.py \
-	  tests/python/integration/optimizer/test_hosts_training.py
+test-systems: $(SETUP) ## As root, install and test hora on conda, Debian testing, uv and the oldest versions; SYSTEMS="conda uv" selects some
+	@HORA_SETUP_SYSTEMS=1 tools/setup_system.sh test "$(PYTHON)"
+	tools/test_systems.sh $(SYSTEMS)
 
-test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, and the manifests on a Kubernetes control plane
-	PATH=$(abspath $(BIN)):$$PATH TEST_SCHEDULERS=1 $(BIN)/python -m pytest -q -p no:cacheprovider \
-	  tests/python/integration/rendezvous/test_slurm_signals.py tests/python/ecosystem/test_kubernetes_cluster.py
+test-arm: $(SETUP) ## Run the kernel tests for aarch64 under qemu (installs a cross compiler as root)
+	@HORA_SETUP_ARM=1 tools/setup_system.sh test "$(PYTHON)"
+	tools/run_arm_tests.sh
+
+##@ Simulated and real GPUs
+
+test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulated GPUs; HOROVOD=checkout adds its suite
+	tools/test_cuda.sh $(HOROVOD)
+
+test-cuda-ci: $(INSTALL) ## Run the parts of test-cuda that every commit must pass
+	tools/test_cuda.sh --ci
+
+test-cuda-rest: $(INSTALL) ## Run the parts of test-cuda that test-cuda-ci omits
+	tools/test_cuda.sh --rest
+
+build-cuda-simulator: install-newest-torch ## Build the simulated CUDA runtime for test-cuda
+	mkdir -p build/cuda/simulator
+	$(MAKE) -s -C tests/cuda_simulator
+
+# The GPU targets install nothing, and download nothing if the libraries are installed.
+build-gpu test-gpu bench-gpu: export HORA_PYTHON := $(HORA_PYTHON)
+build-gpu test-gpu bench-gpu: export VENV := $(VENV)
+
+build-gpu: ## Build for test-gpu and bench-gpu, for this machine's GPU (needs nvcc)
+	tools/gpu_build.sh
+
+test-gpu: ## Run the GPU tests: kernels, operations on GPU tensors, compute-sanitizer
+	tools/run_gpu_tests.sh
+
+bench-gpu: ## Run the GPU benchmarks: packing, launch overhead, a training step, host staging
+	tools/run_gpu_benchmarks.sh
+
+##@ Sanitizers
+
+asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
+	tools/configure_sanitizer.sh asan
+	cmake --build --preset asan
+	ctest --preset asan
+
+# tests/cpp/labels.cmake defines the labels.
+asan-ci: build-asan-ci ## Run only the basic network and device tests of asan
+	ctest --preset asan -L asan-ci -LE extended
+
+build-asan-ci: $(SETUP) ## Build the tests of asan-ci
+	tools/configure_sanitizer.sh asan
+	cmake --build --preset asan --target \
+	  $(addsuffix _test,wire net control membership cuda parameter_server collectives engine)
+
+tsan: $(SETUP) ## Run the C++ tests under ThreadSanitizer
+	cmake --preset tsan
+	cmake --build --preset tsan
+	$(FIXED_LAYOUT) ctest --preset tsan
+
+tsan-ci: build-tsan-ci ## Run only the quick tests of the engine and the transport under ThreadSanitizer
+	$(FIXED_LAYOUT) ctest --preset tsan-ci -L tsan-ci
+
+build-tsan-ci: $(SETUP) ## Build the tests of tsan-ci
+	tools/configure_sanitizer.sh tsan-ci
+	cmake --build --preset tsan-ci --target engine_test net_test
+
+##@ Random tests
+
+fuzz: $(SETUP) ## Fuzz every decoder, SECONDS=60 each (installs clang as root; skipped without)
+	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"
+	tools/run_fuzzers.sh $(SECONDS)
 
 test-differential: PROGRAMS := 10000
 test-differential: HOST_PROGRAMS := 2000
@@ -214,105 +333,7 @@ soak: MINUTES := 60
 soak: $(INSTALL) ## Run chaos with every fault type, such as failing system calls and lost hosts (MINUTES=60)
 	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES)
 
-build-cuda-simulator: install-newest-torch ## Build the simulated CUDA runtime for test-cuda
-	mkdir -p build/cuda/simulator
-	$(MAKE) -s -C tests/cuda_simulator
-
-test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulated GPUs; HOROVOD=checkout adds its suite
-	tools/test_cuda.sh $(HOROVOD)
-
-test-cuda-ci: $(INSTALL) ## Run the parts of test-cuda that every commit must pass
-	tools/test_cuda.sh --ci
-
-test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
-	tools/test_ecosystem.sh "$(VENV)" all
-	tools/test_ecosystem.sh "$(VENV)" oldest
-
-install-ecosystem-ci: $(SETUP) ## Install the frameworks of test-ecosystem-ci
-	tools/test_ecosystem.sh "$(VENV)" install
-
-test-ecosystem-ci: $(INSTALL) ## Run one job each of Transformers, Lightning, Keras, TensorFlow, Ray and Spark (needs Java)
-	tools/test_ecosystem.sh "$(VENV)" smoke
-
-# The GPU targets install nothing, and download nothing if the libraries are installed.
-build-gpu test-gpu bench-gpu: export HORA_PYTHON := $(HORA_PYTHON)
-build-gpu test-gpu bench-gpu: export VENV := $(VENV)
-
-build-gpu: ## Build for test-gpu and bench-gpu, for this machine's GPU (needs nvcc)
-	tools/gpu_build.sh
-
-test-gpu: ## Run the GPU tests: kernels, operations on GPU tensors, compute-sanitizer
-	tools/run_gpu_tests.sh
-
-bench-gpu: ## Run the GPU benchmarks: packing, launch overhead, a training step, host staging
-	tools/run_gpu_benchmarks.sh
-
-check: $(SETUP) ## Check layers, sizes and names
-	$(BIN)/python tools/check_layers.py
-	$(BIN)/python tools/check_tidy.py
-
-check-locks: $(INSTALL) ## Check the lock annotations with clang (installs it as root; fails without)
-	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"
-	$(BIN)/python tools/check_locks.py
-
-lint: $(SETUP) ## Check style and types: ruff, clang-format, codespell, mypy
-	tools/lint.sh
-
-format: $(SETUP) ## Format the sources
-	tools/lint.sh --fix
-
-asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
-	tools/configure_sanitizer.sh asan
-	cmake --build --preset asan
-	ctest --preset asan
-
-# tests/cpp/labels.cmake defines the labels.
-asan-ci: build-asan-ci ## Run only the basic network and device tests of asan
-	ctest --preset asan -L asan-ci -LE extended
-
-build-asan-ci: $(SETUP) ## Build the tests of asan-ci
-	tools/configure_sanitizer.sh asan
-	cmake --build --preset asan --target \
-	  $(addsuffix _test,wire net control membership cuda parameter_server collectives engine)
-
-tsan: $(SETUP) ## Run the C++ tests under ThreadSanitizer
-	cmake --preset tsan
-	cmake --build --preset tsan
-	$(FIXED_LAYOUT) ctest --preset tsan
-
-tsan-ci: build-tsan-ci ## Run only the quick tests of the engine and the transport under ThreadSanitizer
-	$(FIXED_LAYOUT) ctest --preset tsan-ci -L tsan-ci
-
-build-tsan-ci: $(SETUP) ## Build the tests of tsan-ci
-	tools/configure_sanitizer.sh tsan-ci
-	cmake --build --preset tsan-ci --target engine_test net_test
-
-fuzz: $(SETUP) ## Fuzz every decoder, SECONDS=60 each (installs clang as root; skipped without)
-	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"
-	tools/run_fuzzers.sh $(SECONDS)
-
-tidy: $(SETUP) ## Run clang-tidy on every source
-	$(BIN)/python -m pip install --quiet clang-tidy==18.1.8
-	cmake --preset tidy
-	cmake --build --preset tidy
-
-test-arm: $(SETUP) ## Run the kernel tests for aarch64 under qemu (installs a cross compiler as root)
-	@HORA_SETUP_ARM=1 tools/setup_system.sh test "$(PYTHON)"
-	tools/run_arm_tests.sh
-
-wheels: $(RUN_SETUP) ## Build and test a wheel for each Python from 3.10 to 3.15, in dist/
-	HORA_CUDA=$(HORA_CUDA) tools/make_wheels.sh "$$(uname -m)" "$(VENV)" "$(TORCH)" $(PYTHONS)
-
-wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (installs a cross compiler as root)
-	@HORA_SETUP_ARM=1 tools/setup_system.sh run "$(PYTHON)"
-	tools/gather_arm_packages.sh
-	tools/make_wheels.sh aarch64 "$(VENV)" "$(TORCH)" $(PYTHONS)
-
-record-api: $(SETUP) ## Add the public names of a new release to public_api.txt
-	$(BIN)/python tools/public_api.py record
-
-release: $(SETUP) ## Build, check and test the source archive and the wheels, in dist/VERSION; uploads nothing
-	HORA_CUDA=$(HORA_CUDA) tools/make_release.sh "$(VENV)" "$(TORCH)" $(PYTHONS)
+##@ Benchmarks
 
 bench: $(INSTALL) install-newest-torch ## Measure and publish every table on the newest PyTorch (an hour); GOALS="C1 H3" selects some
 	PATH=$(CURDIR)/build/torch/newest/bin:$$PATH \
@@ -332,13 +353,26 @@ bench-curves: $(INSTALL) ## Plot accuracy against traffic for each algorithm and
 	$(BIN)/python -m benchmarks.algorithms.learning_curves
 	$(BIN)/python -m benchmarks.algorithms.plot_learning_curves
 
+##@ Documentation and releases
+
 docs: ## Build the documentation site into site/, with tools in build/docs
 	@build/docs/bin/python -c "import jieba, mkdocs" 2>/dev/null || { "$(PYTHON)" -m venv build/docs && \
 	  "$(PYTHON)" tools/requirements.py docs | build/docs/bin/pip install --quiet -r /dev/stdin; }
 	NO_MKDOCS_2_WARNING=1 build/docs/bin/mkdocs build --strict
 
+wheels: $(RUN_SETUP) ## Build and test a wheel for each Python from 3.10 to 3.15, in dist/
+	HORA_CUDA=$(HORA_CUDA) tools/make_wheels.sh "$$(uname -m)" "$(VENV)" "$(TORCH)" $(PYTHONS)
+
+wheels-arm: $(RUN_SETUP) ## Build aarch64 wheels and test them under qemu (installs a cross compiler as root)
+	@HORA_SETUP_ARM=1 tools/setup_system.sh run "$(PYTHON)"
+	tools/gather_arm_packages.sh
+	tools/make_wheels.sh aarch64 "$(VENV)" "$(TORCH)" $(PYTHONS)
+
+record-api: $(SETUP) ## Add the public names of a new release to public_api.txt
+	$(BIN)/python tools/public_api.py record
+
+release: $(SETUP) ## Build, check and test the source archive and the wheels, in dist/VERSION; uploads nothing
+	HORA_CUDA=$(HORA_CUDA) tools/make_release.sh "$(VENV)" "$(TORCH)" $(PYTHONS)
+
 pins: ## Regenerate tools/pins.txt, the package versions that setup installs
 	tools/renew_pins.sh "$(PYTHON)"
-
-clean: ## Remove the build outputs (keeps .venv)
-	rm -rf build dist site $(COMPILED) $(REGULAR_INSTALL) $(EDITABLE_INSTALL) $(DEMO_INSTALL)

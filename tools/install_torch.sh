@@ -9,9 +9,6 @@
 # calls wait for each other.
 #
 # Usage: tools/install_torch.sh newest|oldest|oldest_api
-# With TEST_SYSTEM_PYTHON=1, a new environment uses /usr/bin/python3 if that can load the packages
-# of the base environment. Distributions build Python with profile-guided optimization, so it runs
-# the tests about a quarter faster than a default build, such as that of pyenv.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -28,23 +25,6 @@ if [[ $base_packages == "$PWD"/build/torch/* ]]; then
   exit 2
 fi
 
-# PYTHON: prints the ABI of its extension modules. Fails without the headers, which Inductor needs.
-abi_of() {
-  "$1" -c 'import os, sysconfig
-os.stat(sysconfig.get_path("include") + "/Python.h")
-print(sysconfig.get_config_var("SOABI"))' 2>/dev/null
-}
-
-# Prints the interpreter of a new environment.
-interpreter() {
-  local system=/usr/bin/python3 abi
-  if [ -n "${TEST_SYSTEM_PYTHON:-}" ] && abi=$(abi_of $system) && [ "$abi" = "$(abi_of python)" ]; then
-    echo $system
-  else
-    echo python
-  fi
-}
-
 mkdir -p "$venv"
 ln -sfn "$(python -c 'import sys; print(sys.prefix)')/mpi" "$venv/mpi" # see tools/setup_python.sh
 exec 9>"$venv.lock"
@@ -55,7 +35,7 @@ if [ "$state" = "$(cat "$venv/state" 2>/dev/null)" ]; then exit 0; fi
 echo "install_torch: installing $(grep '^torch' "$requirements") into build/torch/$1"
 rm -f "$venv/state" "$venv/packages/base.pth" # uv must not count the base packages as installed
 rm -f "$venv"/bin/python*                   # venv would keep the links to another interpreter
-"$(interpreter)" -m venv --without-pip "$venv"
+python -m venv --without-pip "$venv"
 packages=$(site_packages "$venv/bin/python")
 ln -sfn "$packages" "$venv/packages"
 # uv's cache shares the CUDA libraries between the environments.

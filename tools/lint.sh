@@ -3,21 +3,21 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-folders=()
+paths=(conftest.py)
 for folder in python tests tools cmake benchmarks examples; do
-  if [ -d "$folder" ]; then folders+=("$folder"); fi
+  if [ -d "$folder" ]; then paths+=("$folder"); fi
 done
 mapfile -t cpp < <(find include csrc tests benchmarks examples -name third_party -prune \
   -o \( -name '*.h' -o -name '*.cc' -o -name '*.cu' \) -print 2>/dev/null | sort)
 
 if [ "${1:-}" = --fix ]; then
   clang-format -i "${cpp[@]}"
-  ruff check --quiet --fix-only "${folders[@]}"
-  ruff format --quiet "${folders[@]}"
-  ruff check --quiet "${folders[@]}"
+  ruff check --quiet --fix-only "${paths[@]}"
+  ruff format --quiet "${paths[@]}"
+  ruff check --quiet "${paths[@]}"
 else
-  ruff check --quiet "${folders[@]}"
-  ruff format --quiet --check "${folders[@]}"
+  ruff check --quiet "${paths[@]}"
+  ruff format --quiet --check "${paths[@]}"
   clang-format --dry-run -Werror "${cpp[@]}"
   codespell
   mypy --no-error-summary

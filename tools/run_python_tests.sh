@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Runs the Python tests against the installed package. Prints one line per part, with its duration.
+# Runs the Python tests against the installed package. Prints the progress and result of each part.
 # If a part fails, also prints the failures of every rank. The full output is in build/test-logs,
 # and each log ends with its slowest tests.
 #
 # Usage: tools/run_python_tests.sh SUITE [RELEASE]
 # SUITE is one of:
 #   quick           the unit tests and the parallel tests of basic
-#   basic           the tests of `make test`
-#   extended        all other tests
-#   ci              the parts of basic and extended that CI runs on the newest PyTorch
+#   basic           the basic tier
+#   extended        the extended tier, and the repeats on other numbers of ranks and backends
+#   ci              the parts of basic and extended that `make ci` runs on the newest PyTorch
+#   rest            the other parts of these two, and the integrations that are installed
 #   torch_version   the tests with this marker. Without RELEASE, only those that basic omits
 #   torch_api       the tests with this marker
 # RELEASE is a folder of tools/torch_releases. The default is the PyTorch of the python on PATH.
@@ -24,31 +25,42 @@ export OMP_NUM_THREADS=1
 # Otherwise each of about forty processes compiles the tests again.
 unset PYTHONDONTWRITEBYTECODE
 export TEST_DEFER_FULL_GC=1 # see tools/setup_python.sh
-pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1)
+pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1
+  -o verbosity_test_cases=1) # one line per test, for show_progress
 logs=build/test-logs
-release_filter=${release:+ and not torch_independent}
+release_filter=${release:+not torch_independent}
 # Selections of the parallel tests: the two halves of all tests; those that depend on the number of
 # ranks; those that depend on the backend; and a brief subset for the plugin backends, which the C++
 # tests cover in detail.
 folder=tests/python/parallel
 # shellcheck disable=SC2034  # used by name
 {
-  basic=(-m "not extended" "$folder") extended=(-m extended "$folder")
+  basic=(--tier basic "$folder") extended=(--tier extended "$folder")
   size_dependent=(-m "depends_on_size and not once" "$folder")
   backend_dependent=(-m "depends_on_backend and not once" "$folder")
   brief=(-m "depends_on_backend and not once" "$folder"/operations/test_{operations,gather_scatter}.py)
 }
 # Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
-# Of these tests of whole jobs, the suite ci runs only the smoke tests.
-full_ci_only=(tests/python/integration/{cli,diagnosis,rendezvous,tooling} tests/python/ecosystem
-  tests/chaos/test_{gloo_comparison,scenarios}.py)
+
+# NAME LOG: prints the percentage in pytest's log at intervals, until the end of standard input.
+show_progress() {
+  local start=$SECONDS percent
+  echo "run_python_tests: $1: started, log in $2"
+  while read -r -t 20 || [ $? -gt 128 ]; do # a status above 128 is a timeout
+    percent=$(grep -saoE '\[ *[0-9]+%\]' "$2" | tail -n 1 | tr -d '[] ' || true)
+    echo "run_python_tests: $1: ${percent:-0%} after $((SECONDS - start)) s"
+  done
+}
+
+# LOG COMMAND...: writes the command's output to LOG. Standard output stays open until it exits.
+logged() { "${@:2}" >"$1" 2>&1 || return; }
 
 # NAME ARGUMENT...: runs pytest without a launcher.
 run_here() {
   local name=$1 output=$logs/$1.log code=0
   shift
-  "${pytest[@]}" "$@" >"$output" 2>&1 || code=$?
+  logged "$output" "${pytest[@]}" "$@" | show_progress "$name" "$output" || code=$?
   if [ "$code" = 0 ]; then
     report "$name" "$output"
     return
@@ -75,7 +87,8 @@ run_on_ranks() {
   rm -rf "$output"
   mkdir -p "$output"
   local code=0
-  timeout 900 "$@" "${pytest[@]}" "${tests[@]}" >"$output/starter.log" 2>&1 || code=$?
+  logged "$output/starter.log" timeout 900 "$@" "${pytest[@]}" "${tests[@]}" |
+    show_progress "$name" "$output/rank.0/stdout" || code=$?
   if [ "$code" = 0 ]; then
     report "$name" "$output/rank.0/stdout"
     return
@@ -125,19 +138,19 @@ has_plugin() {
 }
 
 run_quick() {
-  run_here unit -n "$cores" -m "not extended$release_filter" tests/python/unit
+  run_here unit -n "$cores" --tier basic -m "$release_filter" tests/python/unit
   run_over_memory np2 2 basic
 }
 
 run_basic() {
   run_quick
   if [ -n "$release" ]; then
-    run_here launch -m "torch_version and not extended" tests/python/launch
+    run_here launch --tier basic -m torch_version tests/python/launch
   else
     # The launcher tests and the whole jobs spend much of their time waiting.
-    run_here launch -n "$((cores + 1))" --maxprocesses 12 -m "not extended" tests/python/launch
+    run_here launch -n "$((cores + 1))" --maxprocesses 12 --tier basic tests/python/launch
   fi
-  run_smoke_jobs
+  run_basic_jobs
 }
 
 run_extended() {
@@ -147,14 +160,23 @@ run_extended() {
 }
 
 run_ci() {
-  run_here unit -n "$cores" -m "torch_version and not extended" tests/python/{unit,launch}
+  run_here unit -n "$cores" --tier basic -m torch_version tests/python/{unit,launch}
   run_over_memory np2 2 basic
-  run_smoke_jobs
+  run_basic_jobs
   run_extended_on_one_host
-  run_extended_jobs "${full_ci_only[@]}"
+  run_extended_jobs
 }
 
-run_smoke_jobs() { run_here smoke_jobs -n 3 --timeout 330 -m "smoke$release_filter" "${jobs[@]}"; }
+run_rest() {
+  run_here unit -n "$cores" --tier basic -m "not torch_version and not torch_independent" \
+    tests/python/unit
+  run_over_other_backends
+  run_here ecosystem -n 2 --timeout 330 --dist loadfile --tier full tests/python/ecosystem
+}
+
+run_basic_jobs() {
+  run_here basic_jobs -n 3 --timeout 330 --tier basic -m "$release_filter" "${jobs[@]}"
+}
 
 run_extended_on_one_host() {
   # A single rank needs one core, so run the remaining tests of one process at the same time.
@@ -163,7 +185,7 @@ run_extended_on_one_host() {
   set +m
   single=$!
   trap 'kill -- "-$single" 2>/dev/null || true' EXIT
-  run_here unit_extended -m extended tests/python/unit tests/python/launch
+  run_here unit_extended --tier extended tests/python/unit tests/python/launch
   run_here gpu tests/gpu # skipped without a GPU; make test-gpu runs them on ranks
   wait "$single"
   trap - EXIT
@@ -182,36 +204,33 @@ run_over_other_backends() {
   run_over_mpi mpich brief
 }
 
-# [PATH...]: runs the extended tests of whole jobs, except those in these files and folders.
 run_extended_jobs() {
-  local path selection=("${jobs[@]}")
-  for path; do selection+=(--deselect "$path"); done
   # Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests follow.
-  run_here jobs -n 3 -m "not smoke and not cpu_bound" "${selection[@]}"
+  run_here jobs -n 3 --tier extended -m "not cpu_bound" "${jobs[@]}"
   run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 \
-    -m "not smoke and cpu_bound" "${selection[@]}"
+    --tier extended -m cpu_bound "${jobs[@]}"
 }
 
 # MARKER: runs the tests that have this marker. It continues after a failed part, to show all that a
 # release has broken.
 run_marked() {
-  local code=0 selected=$1 selected_jobs=$1
+  local code=0 selected=(-m "$1")
   local -a unit on_ranks whole_jobs
-  if [ -z "$release" ]; then selected+=" and extended" selected_jobs+=" and not smoke"; fi
+  if [ -z "$release" ]; then selected+=(--tier extended --tier full); fi
   mapfile -t unit < <(files_with "$1" tests/python/{unit,launch})
   mapfile -t on_ranks < <(files_with "$1" "$folder")
   mapfile -t whole_jobs < <(files_with "$1" tests/python/{integration,ecosystem} tests/chaos)
   # shellcheck disable=SC2034  # used by name
-  local on_two_ranks=(-m "$selected" "${on_ranks[@]}") \
+  local on_two_ranks=("${selected[@]}" "${on_ranks[@]}") \
     on_four_ranks=(-m "$1 and depends_on_size and not once" "${on_ranks[@]}")
   run_over_memory "$1-np2" 2 on_two_ranks || code=$?
+  run_over_memory "$1-np4" 4 on_four_ranks || code=$?
   if [ -n "$release" ]; then
-    run_over_memory "$1-np4" 4 on_four_ranks || code=$?
     run_here "$1-unit" -n "$cores" --maxprocesses 4 -m "$1" "${unit[@]}" || code=$?
   fi
   if [ "${#whole_jobs[@]}" -gt 0 ]; then
     run_here "$1-jobs" -n "$cores" --maxprocesses 4 --timeout 330 --dist loadfile \
-      -m "$selected_jobs" "${whole_jobs[@]}" || code=$?
+      "${selected[@]}" "${whole_jobs[@]}" || code=$?
   fi
   return "$code"
 }
@@ -234,9 +253,9 @@ use_release() {
 }
 
 case $suite in
-quick | basic | extended | ci) run_suite=("run_$suite") ;;
+quick | basic | extended | ci | rest) run_suite=("run_$suite") ;;
 torch_version | torch_api) run_suite=(run_marked "$suite") ;;
-*) echo "usage: $0 quick|basic|extended|ci|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
+*) echo "usage: $0 quick|basic|extended|ci|rest|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
 esac
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 if [ "$suite" = ci ]; then logs+=/ci; fi

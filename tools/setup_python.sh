@@ -33,12 +33,12 @@ else
   fi
 fi
 
-# A tenth of the time of `import torch` goes into full garbage collections. The scripts that run the
-# tests set this variable, which makes those collections 20 times rarer in every process.
+# Only the scripts that run the tests set this variable, so benchmarks are not affected.
 if [ "$purpose" = test ]; then
   packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-  echo 'import gc, os; "TEST_DEFER_FULL_GC" in os.environ and' \
-    'gc.set_threshold(*gc.get_threshold()[:2], 200)' >"$packages/defer_full_gc.pth"
+  cp tools/gc_tuning.py "$packages"
+  echo 'import os; "TEST_DEFER_FULL_GC" in os.environ and __import__("gc_tuning")' \
+    >"$packages/defer_full_gc.pth"
 fi
 
 # Without a CUDA Toolkit, install nvcc where cmake/build_backend.py looks for it.

@@ -2,8 +2,9 @@
 # Tests the installed hora with PyTorch's CUDA build on simulated GPUs. The first run installs that
 # build into build/torch/newest. Prints one line per part; the full output is in build/cuda/logs.
 #
-# Usage: tools/test_cuda.sh [--ci | HOROVOD_CHECKOUT]
-#   --ci               omits the simulator's tests of whole jobs, and the repeats of tests/gpu
+# Usage: tools/test_cuda.sh [--ci | --rest | HOROVOD_CHECKOUT]
+#   --ci               omits the full tier and the repeats of tests/gpu
+#   --rest             runs only what --ci omits
 #   HOROVOD_CHECKOUT   adds Horovod's PyTorch suite
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -32,11 +33,14 @@ part() {
   echo "test_cuda: $name: $summary ($((SECONDS - start)) s)"
 }
 
-simulator_tests=(tests/cuda_simulator)
-if [ "${1:-}" = --ci ]; then simulator_tests+=(--ignore=tests/cuda_simulator/test_{jobs,life_cycle}.py); fi
-part simulator python "${pytest[@]}" "${simulator_tests[@]}"
-part np2 horarun -np 2 python "${pytest[@]}" tests/gpu
-if [ "${1:-}" = --ci ]; then exit 0; fi
+mode=${1:-} tiers=()
+case $mode in
+--ci) tiers=(--tier basic --tier extended) ;;
+--rest) tiers=(--tier full) && shift ;;
+esac
+part simulator python "${pytest[@]}" "${tiers[@]}" tests/cuda_simulator
+if [ "$mode" != --rest ]; then part np2 horarun -np 2 python "${pytest[@]}" tests/gpu; fi
+if [ "$mode" = --ci ]; then exit 0; fi
 size_dependent=("${pytest[@]}" -m depends_on_size tests/gpu)
 HORA_NCCL_SINGLE_RANK=1 part np1 horarun -np 1 python "${size_dependent[@]}"
 part np4 horarun -np 4 python "${size_dependent[@]}"

@@ -2,10 +2,10 @@
 # Runs the integration tests with the third-party frameworks of tools/pins_ecosystem.txt. The
 # frameworks are installed in a separate environment that can import the packages of VENV.
 #
-# Usage: tools/test_ecosystem.sh VENV install|smoke|all|oldest
-#   install no test; only installs the frameworks of smoke
-#   smoke   one job of each integration; a skipped test is a failure
-#   all     every test
+# Usage: tools/test_ecosystem.sh VENV install|basic|all|oldest
+#   install no test; only installs the frameworks of basic
+#   basic   one job of each integration; a skipped test is a failure
+#   all     every test, and the unit and parallel tests that need a framework
 #   oldest  the restart tests and one Keras job, with tools/pins_ecosystem_oldest.txt
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -23,10 +23,10 @@ pip() { "$own/bin/python" -m pip --disable-pip-version-check "$@" --quiet --no-d
 # The timeout allows for the first import of a framework, which compiles its modules.
 run_tests() { "$own/bin/python" -m pytest -p no:cacheprovider -v --durations=0 --timeout 300 "$@"; }
 
-# FILE...: runs the smoke tests of these files, and prints the output in one piece.
-run_smoke_tests() {
+# FILE...: runs the basic tests of these files, and prints the output in one piece.
+run_basic_tests() {
   local output code=0
-  output=$(run_tests -m smoke "$@" 2>&1) || code=$?
+  output=$(run_tests --tier basic "$@" 2>&1) || code=$?
   echo "$output"
   if [[ $output == *SKIPPED* ]]; then
     echo "test_ecosystem: an integration was not tested; see the skipped tests above" >&2
@@ -56,14 +56,19 @@ export OMP_NUM_THREADS=1
 tests=tests/python/ecosystem
 case $suite in
   install) ;;
-  smoke) # two processes, each of which imports only its own frameworks
-    run_smoke_tests "$tests"/test_{trainer_restarts,unsupported_releases,lightning,ray}.py &
+  basic) # two processes, each of which imports only its own frameworks
+    run_basic_tests "$tests"/test_{trainer_restarts,unsupported_releases,lightning,ray}.py &
     code=0
-    run_smoke_tests "$tests"/test_{keras,tensorflow,spark,separate_training}.py || code=$?
+    run_basic_tests "$tests"/test_{keras,tensorflow,spark,separate_training}.py || code=$?
     wait $!
     exit "$code"
     ;;
-  all) run_tests -n 2 --dist loadfile "$tests" ;; # the tests of a file share their reference runs
+  all)
+    run_tests -n 2 --dist loadfile "$tests" # the tests of a file share their reference runs
+    run_tests tests/python/unit/package/test_{module_aliases,public_api}.py
+    "$own/bin/python" -m hora.launch -np 2 "$own/bin/python" -m pytest -p no:cacheprovider \
+      tests/python/parallel/operations/test_arrays.py
+    ;;
   oldest)
     oldest=$(realpath "$own")/oldest/site-packages # hora recognizes libraries by this folder name
     rm -rf "$oldest"
@@ -74,7 +79,7 @@ case $suite in
       "$tests/test_keras.py::test_ranks_match_single_process[tensorflow]"
     ;;
   *)
-    echo "usage: $0 VENV install|smoke|all|oldest" >&2
+    echo "usage: $0 VENV install|basic|all|oldest" >&2
     exit 2
     ;;
 esac

@@ -12,7 +12,7 @@ permissions:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
     # The tests emulate hosts with network namespaces, which need a privileged container.
     container:
       image: python:3.11-bookworm

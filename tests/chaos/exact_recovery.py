@@ -23,7 +23,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1] / "python"))
 
 from recipes import Kill, Recipe, random_kills, random_recipe
-from support.jobs.fork_server import horarun
+from support.jobs.launched import run_forked
 
 CASES_PER_RECIPE = 3  # consecutive seeds share the uninterrupted run
 _PROGRESS_INTERVAL = 10  # cases
@@ -74,15 +74,17 @@ class RecoveryChecker:
         with tempfile.TemporaryDirectory(prefix="hora-recovery-") as name:
             folder = Path(name)
             script = [_RANK_SCRIPT, name, json.dumps(recipe), json.dumps(kills)]
-            job = horarun(options, script, folder / "output")
+            job = run_forked(options, script, check=False)
+            output = job.output
             # A job that loses all ranks before its first commit has nothing to resume from.
             ends_job = any(
                 kill.victims == "job" or (kill.victims, kill.phase) == ("all", "startup")
                 for kill in kills
             )
             if ends_job and job.exit_code != 0:
-                job = horarun(options, script, folder / "output")
-            context = f"{recipe} {kills}\n{job.output}"
+                job = run_forked(options, script, check=False)
+                output += job.output
+            context = f"{recipe} {kills}\n{output}"
             assert job.exit_code == 0, f"{context}\nexit code {job.exit_code}"
             assert len(list(folder.glob("killed.*"))) == len(kills), f"{context}\na kill was missed"
             if all(kill.victims == "one" for kill in kills):
@@ -90,7 +92,7 @@ class RecoveryChecker:
                 expected = sorted([*range(recipe.size), *(kill.slot for kill in kills)])
                 assert started == expected, f"{context}\nprocesses were started in slots {started}"
             files = [folder / f"result.{rank}" for rank in range(recipe.size)]
-            return [json.loads(file.read_text()) for file in files], job.output
+            return [json.loads(file.read_text()) for file in files], output
 
 
 def main() -> int:

@@ -12,9 +12,9 @@ from exact_recovery import CASES_PER_RECIPE, RecoveryChecker
 from hora._internal.torch_releases import release_of
 from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
-from support.jobs.fork_server import horarun
+from support.jobs import launched
 
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
 TORCH = release_of(importlib.metadata.version("torch"))
 RESIZED_DDP = str(Path(__file__).with_name("resized_ddp_rank.py"))
 ELASTIC_STATE = str(Path(__file__).with_name("elastic_state_rank.py"))
@@ -100,8 +100,7 @@ def test_compressed_model_of_a_later_fold_has_one_name_after_two_recoveries(chec
 
 def run_state_job(folder, size, *arguments):
     options = ["-np", str(size), "--min-np", "2"]
-    job = horarun(options, [ELASTIC_STATE, str(folder), *arguments], folder / "output")
-    assert job.exit_code == 0, job.output
+    job = launched.run_forked(options, [ELASTIC_STATE, str(folder), *arguments])
     assert job.output.count("was killed by SIGKILL") == 1, job.output
     assert "AssertionError" not in job.output
     return job.output
@@ -141,7 +140,7 @@ def run_resized(folder, variant):
     options = ["-np", "3", "--min-np", "2", "--elastic-timeout", "20"]
     if variant == "replace_gloo":
         options.append("--replace-gloo")
-    return horarun(options, [RESIZED_DDP, str(folder), variant], folder / "output")
+    return launched.run_forked(options, [RESIZED_DDP, str(folder), variant], check=False)
 
 
 @pytest.mark.parametrize(
@@ -184,22 +183,21 @@ def test_job_that_cannot_continue_names_the_cause(tmp_path, variant, message, ha
 def test_group_on_gloo_is_reported_as_unrecoverable(tmp_path):
     script = tmp_path / "gloo.py"
     script.write_text("import torch\ntorch.distributed.init_process_group('gloo')\n")
-    job = horarun(["-np", "1", "--min-np", "1"], [str(script)], tmp_path / "output")
-    assert job.exit_code == 0, job.output
+    job = launched.run_forked(["-np", "1", "--min-np", "1"], [str(script)])
     assert "cannot recover a group on backend 'gloo'" in job.output
 
 
 def test_replacement_rejects_a_collective_outside_the_training_function(tmp_path):
     (tmp_path / "has_shrunk").touch()
     script = [RESIZED_DDP, str(tmp_path), "collective_in_setup"]
-    job = horarun(["-np", "3", "--min-np", "3"], script, tmp_path / "output")
+    job = launched.run_forked(["-np", "3", "--min-np", "3"], script, check=False)
     assert job.exit_code != 0, job.output
     assert re.search("UsageError: allreduce: .* Move the call into the function", job.output)
 
 
 def test_example_ends_with_the_loss_of_an_uninterrupted_run(tmp_path):
     options = ["-np", "2", "--min-np", "2"]
-    reference = horarun(options, [EXAMPLE, "--no-failure"], tmp_path / "reference").output
+    reference = launched.run_forked(options, [EXAMPLE, "--no-failure"]).output
     # These ranks are not forked, so ``import torch`` has to load hora.
     command = [sys.executable, "-m", "hora.launch", *options, "--spares", "0", EXAMPLE]
     output = run_job(tmp_path, command)

@@ -7,7 +7,7 @@ import pytest
 from disturbances import KINDS, MAX_SECONDS, Disturbance
 from gloo_comparison import Case
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 
 def test_thirty_cases_cover_every_disturbance_and_size():

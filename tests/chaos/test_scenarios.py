@@ -7,7 +7,7 @@ import scenarios
 from fault_report import Fault, markdown
 from repeated_faults import KINDS
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 
 def skip_if_unavailable(scenario: str) -> None:

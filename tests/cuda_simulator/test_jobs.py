@@ -15,7 +15,7 @@ import torch
 import cuda_simulator
 
 DEADLINE_S = 300
-pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(DEADLINE_S + 30)]
 
 
 def run(script: str, *launcher: str, **variables: str) -> subprocess.CompletedProcess[str]:

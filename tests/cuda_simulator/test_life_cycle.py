@@ -17,7 +17,7 @@ from cuda_simulator.test_jobs import DEADLINE_S, TRAINING, run, train_in_one_pro
 ROOT = Path(__file__).parents[2]
 UNAVAILABLE = 77  # an exit status of real_nccl/run
 Command = tuple[str, ...]
-pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(DEADLINE_S + 30)]
 
 
 @pytest.fixture

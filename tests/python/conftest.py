@@ -11,20 +11,9 @@ import zlib
 import pytest
 
 
-def pytest_addoption(parser):
-    parser.addoption("--slow", action="store_true", help="also run the slow tests")
-
-
 def pytest_configure():
     # From Python 3.14, each DataLoader worker would otherwise import PyTorch again.
     multiprocessing.set_forkserver_preload(["pytest", "hora.torch", "torch._dynamo"])
-
-
-def pytest_collection_modifyitems(config, items):
-    if not config.getoption("--slow", False):
-        slow = [item for item in items if item.get_closest_marker("slow")]
-        items[:] = [item for item in items if item not in slow]
-        config.hook.pytest_deselected(items=slow)
 
 
 def pytest_collection_finish():

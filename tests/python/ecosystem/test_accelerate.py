@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import pytest
 import torch
 import torch.distributed as dist
 from regression import (
@@ -20,7 +21,7 @@ from regression import (
 )
 from torch.utils.data import DataLoader
 
-pytestmark = needs("accelerate")
+pytestmark = [pytest.mark.full, needs("accelerate")]
 
 
 def train(folder: str) -> None:

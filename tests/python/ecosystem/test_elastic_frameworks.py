@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from regression import HORARUN, needs, run
 
+pytestmark = pytest.mark.full
+
 FOLDER = Path(__file__).parent
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from regression import HORARUN, needs, run
 
-pytestmark = needs("jax")
+pytestmark = [pytest.mark.full, needs("jax")]
 ARRAYS = Path(__file__).parents[1] / "parallel/operations/test_arrays.py"
 
 

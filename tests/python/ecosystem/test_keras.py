@@ -13,6 +13,8 @@ import pytest
 from regression import ALONE, EXAMPLES, HORARUN, needs, run, run_cases
 from support.network.hosts import network
 
+pytestmark = pytest.mark.full
+
 PROGRAM = str(Path(__file__).with_name("keras_program.py"))
 PLAIN = """
 import keras, sys
@@ -91,7 +93,7 @@ def test_broadcast_copies_optimizer_state_built_only_on_root(tmp_path, monkeypat
 @needs("keras")
 @pytest.mark.timeout(900)  # five processes import a framework
 @pytest.mark.parametrize(
-    "backend", [pytest.param("tensorflow", marks=pytest.mark.smoke), "jax", "torch"]
+    "backend", [pytest.param("tensorflow", marks=pytest.mark.basic), "jax", "torch"]
 )
 def test_ranks_match_single_process(tmp_path, monkeypatch, backend):
     if find_spec(backend) is None:

@@ -12,6 +12,8 @@ from hora.cli.main import main
 from regression import EXAMPLES, needs
 from support.launchers.pod_templates import pod_templates
 
+pytestmark = pytest.mark.full
+
 OPTIONS = ["--image", "here/train:1", "-np", "4", "--gpus", "1", "--env", "A=1"]
 VOLUME = ["--volume", "runs=/runs"]
 COMMAND = ["--", "python", "train.py"]

@@ -23,10 +23,7 @@ from support.launchers.control_plane import PROGRAMS, control_plane
 from support.launchers.pod_templates import pod_templates
 from support.network.hosts import Hosts
 
-pytestmark = [
-    pytest.mark.skipif("TEST_SCHEDULERS" not in os.environ, reason="run `make test-schedulers`"),
-    pytest.mark.timeout(300),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 needs_control_plane = pytest.mark.skipif(
     not all(map(shutil.which, PROGRAMS)),
     reason=f"needs {', '.join(PROGRAMS)} (conda-forge: etcd, kubernetes-server)",

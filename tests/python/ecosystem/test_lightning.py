@@ -25,7 +25,7 @@ from regression import (
 )
 from torch.utils.data import DataLoader
 
-pytestmark = needs("lightning")
+pytestmark = [pytest.mark.full, needs("lightning")]
 
 
 def train(folder: str, package: str, strategy: str, **options) -> None:
@@ -64,7 +64,7 @@ def train(folder: str, package: str, strategy: str, **options) -> None:
 @pytest.mark.parametrize(
     ("launcher", "argv"),
     [
-        pytest.param(HORARUN, ("lightning.pytorch", "hora"), marks=pytest.mark.smoke),
+        pytest.param(HORARUN, ("lightning.pytorch", "hora"), marks=pytest.mark.basic),
         (TORCHRUN, ("pytorch_lightning", "hora")),
         (ALONE, ("lightning.pytorch", "hora", "devices=2")),
         (ALONE, ("lightning.pytorch", "ddp", "devices=2")),

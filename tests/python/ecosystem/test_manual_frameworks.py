@@ -8,6 +8,8 @@ import pytest
 from regression import ALONE, HORARUN, needs, run
 from support.package import manual
 
+pytestmark = pytest.mark.full
+
 # Prepended to an example: a training function and a local cluster.
 _TRAIN = """
 import os

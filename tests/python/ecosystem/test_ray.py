@@ -25,7 +25,12 @@ from cluster_functions import (
 )
 from regression import ALONE, EXAMPLES, needs, run
 
-pytestmark = [needs("ray"), pytest.mark.usefixtures("local_ray"), pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.full,
+    needs("ray"),
+    pytest.mark.usefixtures("local_ray"),
+    pytest.mark.timeout(300),
+]
 
 
 def start_cluster(**options) -> None:
@@ -193,7 +198,7 @@ def test_job_ends_when_one_rank_returns(tmp_path):
     run(ALONE, __file__, tmp_path, "return", deadline_s=280)
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_runtime_env_replaces_gloo_and_a_preempted_rank_is_replaced(tmp_path):
     run(ALONE, __file__, tmp_path, "gloo", deadline_s=280)
 

@@ -21,7 +21,7 @@ from regression import (
 )
 from torch.utils.data import DataLoader
 
-pytestmark = [needs("ray"), pytest.mark.usefixtures("local_ray")]
+pytestmark = [pytest.mark.full, needs("ray"), pytest.mark.usefixtures("local_ray")]
 DEADLINE_S = 280  # Ray starts a dozen processes
 
 

@@ -11,7 +11,7 @@ import torch
 from gloo_programs import LANGUAGE_MODEL
 from regression import ALONE, DEADLINE_S, HORARUN, TORCHRUN, needs, run, single_process_weights
 
-pytestmark = [pytest.mark.timeout(3 * DEADLINE_S), pytest.mark.torch_version]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(3 * DEADLINE_S), pytest.mark.torch_version]
 PROGRAMS = str(Path(__file__).with_name("gloo_programs.py"))
 # --multi_gpu selects the launcher that needs no MPI. The program itself asks for CPUs.
 ACCELERATE = (sys.executable, "-m", "accelerate.commands.launch", "--multi_gpu")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from regression import DEADLINE_S, HORARUN, TORCHRUN, needs, run
 
-pytestmark = pytest.mark.timeout(DEADLINE_S)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(DEADLINE_S)]
 
 PROGRAM = str(Path(__file__).with_name("separate_program.py"))
 REPLACING = (*HORARUN[:-1], "--replace-gloo", sys.executable)
@@ -24,7 +24,7 @@ def case(library, *values, marks=()):
 @pytest.mark.parametrize(
     ("library", "title", "setting"),
     [
-        case("accelerate", "Accelerate", "cpu=True to Accelerator", marks=[pytest.mark.smoke]),
+        case("accelerate", "Accelerate", "cpu=True to Accelerator", marks=[pytest.mark.basic]),
         case("transformers", "Accelerate", "use_cpu=True to the TrainingArguments"),
         case("lightning", "Lightning's Trainer", DEVICES),
         case("pytorch_lightning", "Lightning's Trainer", DEVICES),

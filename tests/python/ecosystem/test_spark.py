@@ -21,7 +21,7 @@ from cluster_functions import (
 )
 from regression import EXAMPLES, run
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 _DYNAMIC_ALLOCATION = (
     "--conf",
     "spark.dynamicAllocation.enabled=true",
@@ -110,7 +110,7 @@ def check_replaced_gloo(_folder: str) -> None:
         assert hora.spark.run(work, [1], num_proc=2) == [(rank, 2, [3, 3]) for rank in range(2)]
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.parametrize("options", [(), _DYNAMIC_ALLOCATION], ids=["static", "dynamic"])
 def test_executor_variable_replaces_gloo(tmp_path, spark_submit, options):
     run((*spark_submit, *options), __file__, tmp_path, "gloo", deadline_s=280)

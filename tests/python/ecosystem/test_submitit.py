@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
 import torch
 import torch.distributed as dist
 from regression import ALONE, RATE, STEPS, check_ranks, keep, make_data, make_model, needs, run
 
-pytestmark = needs("submitit")
+pytestmark = [pytest.mark.full, needs("submitit")]
 
 
 def train(folder: str) -> None:

@@ -12,7 +12,11 @@ import torch.distributed as dist
 from regression import DEADLINE_S, EXAMPLES, HORARUN, needs, run
 
 transformers = pytest.importorskip("transformers", minversion="5.27")
-pytestmark = [needs("accelerate"), pytest.mark.timeout(2 * DEADLINE_S)]  # a job and a download
+pytestmark = [
+    pytest.mark.full,
+    needs("accelerate"),
+    pytest.mark.timeout(2 * DEADLINE_S),
+]  # a job and a download
 EXAMPLE = runpy.run_path(str(EXAMPLES / "16_tensor_parallel.py"))
 PROMPT = "Name the capital of Italy."
 TOKENS = 8

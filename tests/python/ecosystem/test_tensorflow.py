@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from regression import HORARUN, needs, run, run_cases
 
-pytestmark = needs("tensorflow")
+pytestmark = [pytest.mark.full, needs("tensorflow")]
 
 BY_TAPE = Path(__file__).with_name("horovod_tape_program.py").read_text()
 BY_FIT = """
@@ -75,7 +75,7 @@ for weights in model.get_weights():
 """
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_operations_and_a_tape(tmp_path):
     run(HORARUN, str(Path(__file__).with_name("tensorflow_program.py")), tmp_path)
 

@@ -15,7 +15,7 @@ import pytest
 import torch
 from regression import DEADLINE_S, EXAMPLES, HORARUN, needs
 
-pytestmark = needs("transformers", "sklearn")
+pytestmark = [pytest.mark.full, needs("transformers", "sklearn")]
 
 EXAMPLE = str(EXAMPLES / "09_text_classifier.py")
 

@@ -23,7 +23,11 @@ from regression import HORARUN, needs, run
 from torch import nn
 
 DEADLINE_S = 900  # the job trains about 300 times, which takes 2 minutes on 2 idle cores
-pytestmark = [needs("pytorch_optimizer", "torchao", "einops"), pytest.mark.timeout(DEADLINE_S + 30)]
+pytestmark = [
+    pytest.mark.full,
+    needs("pytorch_optimizer", "torchao", "einops"),
+    pytest.mark.timeout(DEADLINE_S + 30),
+]
 
 STEPS = 12  # Lookahead synchronizes after 5 steps, and AdaShift starts after 10
 TOLERANCE = 1e-5  # relative to the largest change of a weight

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 import torch.distributed as dist
 from regression import HORARUN, needs, run
 
-pytestmark = needs("torchmetrics")
+pytestmark = [pytest.mark.full, needs("torchmetrics")]
 
 
 def measure() -> None:

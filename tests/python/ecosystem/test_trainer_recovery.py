@@ -15,6 +15,8 @@ import torch
 from regression import DEADLINE_S, TORCHRUN, needs, run
 from support.network.hosts import Hosts
 
+pytestmark = pytest.mark.full
+
 _PROGRAM = str(Path(__file__).with_name("fine_tuning.py"))
 _COMMIT_STEPS = 2
 

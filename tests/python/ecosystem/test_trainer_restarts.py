@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.jobs.fork_server import horarun
+from support.jobs import launched
 
 lightning = pytest.importorskip("lightning")
 transformers = pytest.importorskip("transformers")
@@ -22,6 +22,8 @@ transformers = pytest.importorskip("transformers")
 import lightning_cases  # noqa: E402
 import transformers_cases  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
+
+pytestmark = pytest.mark.full
 
 PROGRAM = str(Path(__file__).with_name("restart_program.py"))
 MODULES = "lightning", "transformers.trainer", "torchmetrics.wrappers", "rich.progress"
@@ -50,7 +52,7 @@ TABLE = [
     ("transformers", "random", 2),
     ("transformers", "random", 3),  # by default, its DDP keeps the buckets
 ]
-SMOKE = [
+BASIC = [
     ("lightning", "ModelCheckpoint", 2),
     ("lightning", "TensorBoardLogger", 1),
     ("transformers", "random", 2),
@@ -62,9 +64,7 @@ def run(folder, library, case, *events, size=1, interval=1):
     options = ["-np", size, "--max-restarts", len(events), "--commit-steps", interval]
     options = options if events else options[:2]
     script = [PROGRAM, str(folder), library, case, *map(str, events)]
-    job = horarun(list(map(str, options)), script, folder.with_suffix(".log"), MODULES)
-    assert job.exit_code == 0, job.output
-    return job.output
+    return launched.run_forked(options, script, MODULES).output
 
 
 def is_in_release(case):
@@ -119,7 +119,7 @@ def assert_same_files(folder, reference):
 
 @pytest.mark.parametrize(
     ("library", "case", "size"),
-    [pytest.param(*row, marks=pytest.mark.smoke) if row in SMOKE else row for row in TABLE],
+    [pytest.param(*row, marks=pytest.mark.basic) if row in BASIC else row for row in TABLE],
 )
 def test_restart_is_exact_or_names_the_reason(tmp_path, library, case, size):
     if not is_in_release(case):

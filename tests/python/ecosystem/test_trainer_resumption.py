@@ -15,6 +15,8 @@ import torch
 from regression import make_data, make_model, needs, run
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 
+pytestmark = pytest.mark.full
+
 _LAUNCHER = (
     sys.executable,
     "-m",

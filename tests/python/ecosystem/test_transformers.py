@@ -22,7 +22,7 @@ from regression import (
     run,
 )
 
-pytestmark = needs("transformers", "accelerate")
+pytestmark = [pytest.mark.full, needs("transformers", "accelerate")]
 
 
 class Regression(torch.nn.Module):

@@ -8,7 +8,9 @@ import pytest
 import torch
 from hora._internal.framework_support import FRAMEWORKS, names_of
 from regression import ALONE, needs, run
-from support.jobs.fork_server import horarun
+from support.jobs import launched
+
+pytestmark = pytest.mark.full
 
 _MODULES = "lightning", "transformers.trainer", "torchmetrics.wrappers", "rich.progress"
 _TRAINERS = {"lightning": "lightning.pytorch", "transformers": "transformers"}
@@ -55,8 +57,7 @@ def restart(folder, library, change):
     )
     options = ["-np=1", "--max-restarts=1", "--commit-steps=1"]
     script = ["-c", program, str(folder), library, "own checkpoint", "10"]
-    job = horarun(options, script, folder / "log", _MODULES)
-    assert job.exit_code == 0, job.output
+    job = launched.run_forked(options, script, _MODULES)
     return job.output, torch.load(folder / "result-0.pt")
 
 
@@ -86,7 +87,7 @@ def assert_left_alone(folder, library, change, fault, expected):
     ("library", "name"),
     [
         pytest.param(
-            library, name, marks=[pytest.mark.smoke] if name in ("_tr_loss", "advance") else []
+            library, name, marks=[pytest.mark.basic] if name in ("_tr_loss", "advance") else []
         )
         for library, package in _TRAINERS.items()
         for name in identifiers(package)
@@ -98,7 +99,7 @@ def test_trainer_without_a_private_name_runs_as_without_hora(tmp_path, without_h
 
 
 @needs("lightning", "transformers")
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.parametrize(("library", "old"), [("lightning", "2.1.4"), ("transformers", "4.56.2")])
 def test_old_trainer_runs_as_without_hora(tmp_path, without_hora, library, old):
     change = f"{_TRAINERS[library]}.__version__ = {old!r}"
@@ -113,7 +114,7 @@ def test_newer_trainer_with_all_names_resumes_from_its_commit(tmp_path, library)
 
 
 @needs("lightning", "transformers")
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_older_trainer_resumes_without_a_name_of_later_releases(tmp_path):
     change = "lightning.pytorch.__version__ = '2.5.1'\n"
     change += "rename('lightning', '_broadcast_sigterm_tensor')"

@@ -2,43 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 
 import hora
 import pytest
-from support.jobs.launched import DEADLINE_S, Launch, default_signals, environment
+from support.jobs import launched
+from support.jobs.launched import DEADLINE_S, PACKAGE_ROOT, Launch, default_signals
 from support.launchers.fake_ssh import FakeSsh
 
 
 @pytest.fixture
 def start() -> Iterator[Callable[..., Launch]]:
     """Starts the launcher in the background; it is killed at the end of the test."""
-    running: list[subprocess.Popen[bytes]] = []
+    stack = contextlib.ExitStack()
 
     def start(*argv: str, env: dict[str, str] | None = None, **options) -> Launch:
-        options.setdefault("stdin", subprocess.DEVNULL)
-        process = subprocess.Popen(
-            [sys.executable, "-m", "hora.launch", *argv],
-            env=environment(**(env or {})),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            bufsize=0,
-            preexec_fn=default_signals,  # noqa: PLW1509
-            **options,
+        variables = {"PYTHONPATH": str(PACKAGE_ROOT), "OMP_NUM_THREADS": None, **(env or {})}
+        job = launched.start(
+            *argv, env=variables, timeout_s=DEADLINE_S, preexec_fn=default_signals, **options
         )
-        running.append(process)
-        return Launch(process)
+        stack.enter_context(job)
+        stack.callback(job.process.kill)
+        return job
 
-    yield start
-    for process in running:
-        if process.poll() is None:
-            process.kill()
-        process.wait(DEADLINE_S)
-        process.stdout.close()
-        process.stderr.close()
+    with stack:
+        yield start
 
 
 @pytest.fixture

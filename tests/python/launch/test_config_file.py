@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 
 import pytest
 from hora.config.parsers import STALL_CHECKS_DISABLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
+from support.jobs import launched
 
 HOROVOD_SETTINGS = """\
 verbose: true
@@ -186,12 +185,7 @@ def test_accented_values_work_under_an_ascii_locale(tmp_path):
     (tmp_path / "job.yaml").write_bytes("env: NAME=café\noutput-dir: résultats\n".encode())
     ascii_locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     options = ["-np", "1", "--config-file", "job.yaml"]
-    subprocess.run(
-        [sys.executable, "-m", "hora.launch", *options, "printenv", "NAME"],
-        cwd=tmp_path,
-        env=os.environ | ascii_locale,
-        check=True,
-    )
+    launched.run(*options, "printenv", "NAME", cwd=tmp_path, env=ascii_locale)
     output = os.path.join(os.fsencode(tmp_path), "résultats/rank.0/stdout".encode())
     with open(output, "rb") as file:
         assert file.read() == "café\n".encode()

@@ -245,7 +245,8 @@ def test_an_interrupt_shows_places_instead_of_tracebacks(start):
     assert "hora: ranks 2-3: interrupted in evaluate at <string>:10\n" in err
     assert "KeyboardInterrupt" not in err
     assert "[3]! OSError: cannot save" in err
-    assert len(err.splitlines()) == 7, err
+    # Since Python 3.13, a traceback includes the source line of `python -c`.
+    assert len(err.splitlines()) == (8 if sys.version_info >= (3, 13) else 7), err
 
 
 def test_verbose_shows_the_tracebacks_of_an_interrupt(start):

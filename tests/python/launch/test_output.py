@@ -54,13 +54,11 @@ def test_unfinished_last_line_is_shown(launch):
          rb"\n\[0\]! log\n\[0\] Choice: ok\n"),
     ],
 )  # fmt: skip
-def test_prompt_appears_in_a_pipe_before_it_is_answered(tmp_path, options, answer, rest):
+def test_prompt_appears_in_a_pipe_before_it_is_answered(start, tmp_path, options, answer, rest):
     script = f"printf 'Choice: '; read _; {answer}"
-    argv = [sys.executable, "-m", "hora.launch", "-np", "1", *options, "sh", "-c", script]
+    argv = ["-np", "1", *options, "sh", "-c", script]
     with (tmp_path / "log").open("wb") as log:
-        process = subprocess.Popen(
-            argv, env=environment(), cwd=tmp_path, stdin=subprocess.PIPE, stdout=log, stderr=log
-        )
+        process = start(*argv, cwd=tmp_path, stdin=subprocess.PIPE, stdout=log, stderr=log).process
     with process:
         wait_until(lambda: (tmp_path / "log").read_bytes().endswith(b"[0] Choice: "), "the prompt")
         process.stdin.close()
@@ -143,7 +141,7 @@ def test_ctrl_c_works_while_the_reader_is_blocked(start):
     assert job.process.wait(DEADLINE_S) == 128 + signal.SIGINT
 
 
-def test_progress_bar_stays_below_other_ranks_lines_on_a_terminal(tmp_path):
+def test_progress_bar_stays_below_other_ranks_lines_on_a_terminal(start, tmp_path):
     fifo = tmp_path / "turn"
     os.mkfifo(fifo)
     script = (
@@ -151,13 +149,10 @@ def test_progress_bar_stays_below_other_ranks_lines_on_a_terminal(tmp_path):
         "else echo hello; fi"
     )
     screen, terminal = pty.openpty()
-    process = subprocess.Popen(
-        [sys.executable, "-m", "hora.launch", "-np", "2", "sh", "-c", script],
-        env=environment(FIFO=str(fifo), NO_COLOR="1", COLUMNS="80"),
-        stdin=subprocess.DEVNULL,
-        stdout=terminal,
-        stderr=terminal,
-    )
+    env = {"FIFO": str(fifo), "NO_COLOR": "1", "COLUMNS": "80"}
+    process = start(
+        "-np", "2", "sh", "-c", script, env=env, stdout=terminal, stderr=terminal
+    ).process
     os.close(terminal)
     seen = b""
     deadline = time.monotonic() + DEADLINE_S

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-
 import pytest
-from support.jobs.fork_server import forked_python
+from support.jobs import launched
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 _PROGRAM = """
 import os, sys
@@ -32,13 +28,7 @@ except hvd.PeerFailedError as error:
 
 def test_dead_neighbor_is_named(tmp_path):
     error_file = tmp_path / "error"
-    argv = [forked_python(), "-m", "hora.launch", "-np", "2", "--"]
-    subprocess.run(
-        [*argv, sys.executable, "-c", _PROGRAM, str(error_file)],
-        env=os.environ | {"OMP_NUM_THREADS": "1"},
-        timeout=300,
-        check=False,
-    )
+    launched.run_forked(["-np", 2, "--"], ["-c", _PROGRAM, error_file], timeout_s=300, check=False)
     step, _, error = error_file.read_text().partition(": ")
     assert step in {"step 19", "step 20"}  # the last message may still have been in flight
     assert "rank 1" in error

@@ -10,6 +10,8 @@ import pytest
 from support.jobs.fork_server import forked_python
 from support.network.hosts import Hosts
 
+pytestmark = pytest.mark.extended
+
 pytest.importorskip("torch")
 
 DEADLINE_S = 110

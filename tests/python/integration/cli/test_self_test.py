@@ -15,7 +15,7 @@ from support.network.hosts import Hosts
 pytest.importorskip("torch")
 
 DEADLINE_S = 300
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 TEST = [sys.executable, "-m", "hora.cli", "test", "-np", "2", "--seconds", "2"]
 MEMBERS = 2
 

@@ -6,9 +6,7 @@ test_performance_analysis.py tests the thresholds of the analysis on recorded re
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
 import sys
 
 import pytest
@@ -16,10 +14,13 @@ from hora.diagnosis.report import ranks_of
 from hora.introspection import metrics
 from hora.torch.distributed.flight_recorder import flight_recorder_trace
 from support.diagnosis import accounting_ranks as on_rank
+from support.jobs import launched
 from support.jobs.bare import BARE
 
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
+
+pytestmark = pytest.mark.extended
 
 APIS = ["horovod", "torch"]
 LATE = 2  # with several hosts, a child of a child in the control tree
@@ -139,20 +140,17 @@ hvd.shutdown()
 """
 
 
-def horarun(program, **variables):
-    command = [sys.executable, "-m", "hora.launch", "-np", "2", sys.executable, "-c", program]
-    return subprocess.run(
-        command, env=os.environ | variables, capture_output=True, text=True, timeout=120, check=True
-    )
+def run_program(program, **variables):
+    return launched.run("-np", 2, sys.executable, "-c", program, env=variables, timeout_s=120)
 
 
 def test_rank_0_prints_the_summary_at_exit():
-    lines = [line for line in horarun(SLOW_JOB).stderr.splitlines() if "hora: " in line]
+    lines = [line for line in run_program(SLOW_JOB).stderr.splitlines() if "hora: " in line]
     assert len(lines) == 3
     assert re.search(r"Rank 1 on \S+ arrived last in \d+ % of the calls and has cost", lines[1])
 
 
 def test_a_variable_turns_the_summary_off():
     program = f"{BARE}\nimport threading\nhvd.init()\nprint(threading.enumerate())"
-    assert horarun(program).stdout.count("hora-summary") == 1
-    assert "hora-summary" not in horarun(program, HORA_SUMMARY="0").stdout
+    assert run_program(program).stdout.count("hora-summary") == 1
+    assert "hora-summary" not in run_program(program, HORA_SUMMARY="0").stdout

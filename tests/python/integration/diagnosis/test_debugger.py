@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 import sys
 
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
+
+pytestmark = pytest.mark.extended
 
 # Two threads of rank 0 wait for rank 1, which attaches gdb. The stack of the main thread lies above
 # the waiters' stacks, and that of the later thread below the first of them.
@@ -47,6 +49,4 @@ for function in (wait, wait_on_a_new_thread):
 
 @pytest.mark.skipif(shutil.which("gdb") is None, reason="needs gdb")
 def test_backtrace_of_a_waiting_rank_reaches_the_interpreter():
-    argv = [sys.executable, "-m", "hora.launch", "-np", "2", sys.executable, "-c", BARE + PROGRAM]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 0, done.stderr
+    launched.run("-np", 2, sys.executable, "-c", BARE + PROGRAM, timeout_s=300)

@@ -5,42 +5,34 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import hora
 import numpy
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
 
 from benchmarks.cluster.network import Network, ip, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 DEADLINE_S = 120
 
 
-@contextmanager
-def horarun(*argv: str | Path) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-m", "hora.launch", "--grace-period=0.2", *map(str, argv)]
-    with subprocess.Popen(
-        command, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    ) as launcher:
-        try:
-            yield launcher
-        finally:
-            launcher.terminate()
+def start(*argv: str | Path) -> launched.Launch:
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    return launched.start("--grace-period=0.2", *argv, timeout_s=DEADLINE_S, **pipes)
 
 
 def test_timeouts_name_cycles_and_uneven_batches(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     script = Path(__file__).parents[2] / "support/diagnosis/hang_ranks.py"
     dumps = f"TORCH_FR_DUMP_TEMP_FILE={tmp_path}/"
-    with horarun("-np", "3", "--replace-gloo", "-x", dumps, script) as job:
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    assert job.returncode == 0, output
+    with start("-np", "3", "--replace-gloo", "-x", dumps, script) as job:
+        code, output, _ = job.finish()
+    assert code == 0, output
 
 
 # Rank 3 waits for rank 2, which waits with rank 1 for rank 0 in another process set. Rank 0 saves
@@ -64,15 +56,14 @@ for epoch in range(2):
 
 
 def test_checkpoints_cause_one_warning_per_job() -> None:
-    with horarun("-np", "4", "--stall-warning=0.8", sys.executable, "-c", _CHECKPOINTS) as job:
-        assert job.stdout is not None
-        lines = iter(job.stdout.readline, "")
-        warning = next(line for line in lines if "in save" in line)  # a start may be slow too
-        rest, _ = job.communicate("\n", timeout=DEADLINE_S)
+    with start("-np", "4", "--stall-warning=0.8", sys.executable, "-c", _CHECKPOINTS) as job:
+        job.wait_for(1, "in save")  # a start may be slow too
+        code, output, _ = job.finish(b"\n")
+    warning, *repeats = (line for line in job.lines if "in save" in line)
     assert re.search(r"warning: .* Rank 0 on \S+ is not waiting .* in save at <string>:", warning)
     assert "HORA_STALL_ABORT_SECONDS=0" in warning
     assert "uneven" not in warning
-    assert (job.returncode, "in save" in rest) == (0, False), rest
+    assert (code, repeats) == (0, []), output
 
 
 _STOPPED = f"""{BARE}
@@ -87,8 +78,8 @@ _core.receive(ones(1), 2, 0, 0).wait() if hvd.rank() == 1 else hvd.allreduce_(on
 
 
 def test_a_timeout_names_a_stopped_rank() -> None:
-    with horarun("-np", "3", "--stall-abort=1.5", sys.executable, "-c", _STOPPED) as job:
-        output, _ = job.communicate(timeout=DEADLINE_S)
+    with start("-np", "3", "--stall-abort=1.5", sys.executable, "-c", _STOPPED) as job:
+        output = job.finish().output
     assert re.search(r"\[0\]! .*StallError: .* Rank 2 on \S+ is stopped by a signal", output), (
         output
     )

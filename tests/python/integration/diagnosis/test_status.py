@@ -17,6 +17,7 @@ import psutil
 import pytest
 from support.diagnosis import status_ranks as on_rank
 from support.diagnosis.situations import PROGRAMS, SITUATIONS, Situation, running
+from support.jobs import launched
 from support.jobs.bare import BARE
 from support.jobs.fork_server import forked_python
 from support.package import manual
@@ -25,7 +26,7 @@ from support.package.cpp_programs import compile_program
 from benchmarks.cluster.network import Network, find_tool, ip, unavailable_reason
 from benchmarks.cluster.ranks import Ranks, fork_ranks
 
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.timeout(600)]
 
 APIS = ["horovod", "replace-gloo"]
 DEADLINE_S = 120
@@ -66,16 +67,6 @@ def states(status):
 
 
 @contextmanager
-def horarun(*argv, python=sys.executable):
-    command = [python, "-m", "hora.launch", *map(str, argv)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as launcher:
-        try:
-            yield launcher
-        finally:
-            launcher.terminate()
-
-
-@contextmanager
 def stopped(pid):
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -92,7 +83,9 @@ def three_ranks(api, folder):
         pool = stack.enter_context(ThreadPoolExecutor())
         listeners = [stack.enter_context(Listener(str(folder / str(rank)))) for rank in range(3)]
         script = [sys.executable, on_rank.__file__, folder]
-        stack.enter_context(horarun("-np", 3, *options, *script, python=forked_python()))
+        stack.enter_context(
+            launched.start("-np", 3, *options, *script, python=forked_python(), stderr=None)
+        )
         ranks = Ranks(3 * DEADLINE_S)
         ranks.connections += [listener.accept() for listener in listeners]
         ranks.call(on_rank.initialize, api)
@@ -258,12 +251,13 @@ hvd.allreduce_(ones(1), "finished")
 @contextmanager
 def idle_job():
     """Yields the launcher of two ranks, which exit when its standard input closes."""
-    with horarun("-np", 2, "--no-prefix", sys.executable, "-c", _IDLE) as launcher:
-        assert launcher.stdout.readline()
-        yield launcher
+    argv = "-np", 2, "--no-prefix", sys.executable, "-c", _IDLE
+    with launched.start(*argv, stdin=subprocess.PIPE, stderr=None) as job:
+        assert job.process.stdout.readline()
+        yield job.process
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_single_host_job_opens_no_tcp_port():
     with idle_job() as launcher:

@@ -19,7 +19,7 @@ from support.jobs.waiting import wait_until
 from support.launchers.mpiruns import AS_ROOT, network_options
 from support.network.hosts import Hosts
 
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.timeout(600)]
 
 DEADLINE_S = 200
 STATUS = [sys.executable, "-m", "hora.cli", "status", "--timeout", str(DEADLINE_S)]

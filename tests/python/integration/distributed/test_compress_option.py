@@ -9,11 +9,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.jobs.fork_server import forked_python
 from support.network.hosts import network
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 DEADLINE_S = 110
 MODELS = str(Path(__file__).with_name("compress_models_program.py"))
@@ -21,7 +22,7 @@ MODELS = str(Path(__file__).with_name("compress_models_program.py"))
 
 def reports(output):
     return re.findall(
-        r"hora: HORA_COMPRESS=(\w+): the gradients of a (\w+) (?:model )?(.*)", output
+        r"hora: HORA_COMPRESS=(\w+): the gradients of an? (\w+) (?:model )?(.*)", output
     )
 
 
@@ -88,10 +89,8 @@ def test_programs_that_leave_the_usual_order():
     ids=["arrays", "gloo", "hora"],
 )
 def test_job_without_a_model_says_that_it_has_compressed_nothing(program):
-    argv = [forked_python(), "-m", "hora.launch", "-np", "1", "--compress", "int8", "--"]
-    argv += [sys.executable, "-c", program]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert done.returncode == 0, done.stderr
+    argv = ["-np", 1, "--compress", "int8", "--", sys.executable, "-c", program]
+    done = launched.run(*argv, python=forked_python(), timeout_s=DEADLINE_S)
     assert done.stderr.count("HORA_COMPRESS=int8: nothing was compressed, because") == 1
 
 
@@ -102,9 +101,9 @@ os.environ["HORA_COMPRESS"] = "int8" if os.environ["RANK"] == "1" else ""
 dist.init_process_group("hora")
 dist.barrier()
 """
-    argv = [forked_python(), "-m", "hora.launch", "-np", "2", sys.executable, "-c", program]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert done.returncode != 0
+    argv = ["-np", 2, sys.executable, "-c", program]
+    done = launched.run(*argv, python=forked_python(), timeout_s=DEADLINE_S, check=False)
+    assert done.exit_code != 0
     assert "rank 1 has HORA_COMPRESS=int8, but 1 rank(s) have another value" in done.stderr
 
 
@@ -114,10 +113,8 @@ ELASTIC = str(Path(__file__).with_name("compress_elastic_program.py"))
 def test_replacement_rank_continues_with_its_residuals(tmp_path):
     def train():
         options = "-np 2 --min-np 2 --backend flat-tcp --compress onebit --"
-        argv = [sys.executable, "-m", "hora.launch", *options.split(), sys.executable]
-        argv += [ELASTIC, str(tmp_path / "killed")]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
+        argv = [*options.split(), sys.executable, ELASTIC, tmp_path / "killed"]
+        done = launched.run(*argv, timeout_s=DEADLINE_S)
         assert "use OneBit between hosts" in done.stderr
         return re.findall(r"weights (\S+)", done.stdout)
 

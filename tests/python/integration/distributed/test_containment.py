@@ -15,7 +15,11 @@ from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
 REASON = unavailable_reason()
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.skipif(bool(REASON), reason=REASON)]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.cpu_bound,
+    pytest.mark.skipif(bool(REASON), reason=REASON),
+]
 
 
 @contextmanager

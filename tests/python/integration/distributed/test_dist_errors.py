@@ -11,7 +11,7 @@ import pytest
 from hora import errors
 from support.jobs.fork_server import forked_python
 
-pytestmark = pytest.mark.torch_version
+pytestmark = [pytest.mark.extended, pytest.mark.torch_version]
 
 dist = pytest.importorskip("torch.distributed")
 

@@ -16,7 +16,7 @@ pytest.importorskip("torch")
 
 
 DEADLINE_S = 300
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 LAUNCHERS = {
     "torchrun": (*TORCHRUN, "--standalone", "--nproc-per-node", "2"),
@@ -54,7 +54,7 @@ def run(launcher, tmp_path, text, is_forked=False, **environ):
 
 
 @pytest.mark.parametrize("launcher", ["torchrun", "horarun"])
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_backend_works_without_importing_hora(tmp_path, launcher):
     """The script also exits without calling destroy_process_group."""
     done = run(launcher, tmp_path, _SUM)

@@ -11,11 +11,11 @@ from support.jobs.fork_server import forked_python
 pytest.importorskip("torch")
 
 DEADLINE_S = 300
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
 _RANKS = str(Path(__file__).with_name("reconfigure_program.py"))
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_group_reconfigures_without_killed_rank_and_admits_replacement(tmp_path):
     argv = [forked_python(), _RANKS, str(tmp_path / "store")]
     result = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)

@@ -9,27 +9,16 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.jobs.fork_server import forked_python
+from support.jobs import launched
+from support.jobs.fork_server import WITHOUT_HORA, forked_python
 
 torch = pytest.importorskip("torch")
 
 IS_LEGACY = not hasattr(torch.distributed, "BackendBase")
 DEADLINE_S = 300
-HORARUN = (sys.executable, "-m", "hora.launch")
 IN_USE = "hora: torch.distributed uses hora in place of Gloo"
 STAYS = "hora: a process group stays on Gloo because"
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
-
-
-def run(*argv, **environ):
-    return subprocess.run(
-        list(map(str, argv)),
-        env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
-    )
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
 
 
 @pytest.fixture(scope="module")
@@ -37,21 +26,12 @@ def job(tmp_path_factory):
     """The observations of each rank of gloo_program.py, and the job's log."""
     folder = tmp_path_factory.mktemp("replace_gloo")
     program = Path(__file__).parents[2] / "support/distributed/gloo_program.py"
-    done = run(
-        *HORARUN,
-        "-np",
-        "3",
-        "--replace-gloo",
-        sys.executable,
-        program,
-        folder,
-        GLOO_SOCKET_IFNAME="lo",
-    )
-    assert done.returncode == 0, done.stderr
+    argv = "-np", 3, "--replace-gloo", sys.executable, program, folder
+    done = launched.run(*argv, env={"GLOO_SOCKET_IFNAME": "lo"}, timeout_s=DEADLINE_S)
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(3)], done.stderr
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_hora_serves_every_way_to_ask_for_gloo(job):
     ranks, _ = job
     members = {"subgroup": [1, 2], "subgroup by name": [0, 2]}
@@ -65,7 +45,7 @@ def test_hora_serves_every_way_to_ask_for_gloo(job):
                 assert observed[case]["sum"] == sum(member + 1 for member in group), case
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_hora_serves_a_group_without_a_backend_name(job):
     for observed in job[0]:
         if "no backend" not in observed:
@@ -75,7 +55,7 @@ def test_hora_serves_a_group_without_a_backend_name(job):
 
 
 @pytest.mark.parametrize("backend", ["gloo", "cpu:gloo"])
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_group_reports_the_names_that_gloo_reports(job, backend):
     for observed in job[0]:
         reference = observed[f"reference {backend}"]
@@ -85,7 +65,7 @@ def test_group_reports_the_names_that_gloo_reports(job, backend):
         assert observed[backend]["names"][0] == backend
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
     for observed in job[0][:2]:
         assert observed["mixed"].pop("names")[:2] == ["cpu:gloo,cuda:stand_in"] * 2
@@ -101,19 +81,19 @@ def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
     assert "mixed" not in job[0][2]
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_hora_serves_a_backend_that_the_program_constructs(job):
     for observed in job[0]:
         assert observed["direct"] == {"sum": 6, "implementation": "hora"}
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_rank_0_logs_one_line(job):
     (line,) = (line for line in job[1].splitlines() if IN_USE in line)
     assert line.startswith("[0]")
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_groups_that_hora_cannot_serve_stay_on_gloo_with_a_reason(job):
     ranks, log = job
     for observed in ranks:
@@ -124,7 +104,7 @@ def test_groups_that_hora_cannot_serve_stay_on_gloo_with_a_reason(job):
 
 
 @pytest.mark.parametrize("rank", [0, 2])
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_group_stays_on_gloo_if_one_rank_lacks_the_switch(job, rank):
     ranks, log = job
     for observed in ranks:
@@ -140,7 +120,7 @@ def test_group_stays_on_gloo_if_one_rank_lacks_the_switch(job, rank):
         ("two users", "the ranks of one of its hosts belong to different users"),
     ],
 )
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_group_stays_on_gloo_if_the_engine_would_reject_its_members(job, case, reason):
     if case == "two users" and os.geteuid() != 0:
         pytest.skip("changing the user needs root")
@@ -150,7 +130,7 @@ def test_group_stays_on_gloo_if_the_engine_would_reject_its_members(job, case, r
     assert log.count(f"{STAYS} {reason}") == 1
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_timeout_of_the_rendezvous_names_the_missing_rank(job):
     assert "only 1 of 2 ranks have arrived; missing ranks: [2]" in job[0][1]["missing rank"]
 
@@ -159,14 +139,15 @@ def test_timeout_of_the_rendezvous_names_the_missing_rank(job):
     ("options", "environ"), [(("--backend", "hora"), {}), ((), {"HORA_BACKEND": "hora"})]
 )
 def test_horarun_points_from_backend_hora_to_the_switch(options, environ):
-    done = run(*HORARUN, "-np", "1", *options, "true", **environ)
-    assert done.returncode == 2
+    done = launched.run("-np", 1, *options, "true", env=environ, check=False)
+    assert done.exit_code == 2
     assert "use horarun --replace-gloo or HORA_REPLACE_GLOO=1" in done.stderr
 
 
 def test_horarun_rejects_the_switch_if_pytorch_would_not_load_hora():
-    done = run(*HORARUN, "-np", "1", "--replace-gloo", "true", TORCH_DEVICE_BACKEND_AUTOLOAD="0")
-    assert done.returncode == 2
+    env = {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
+    done = launched.run("-np", 1, "--replace-gloo", "true", env=env, check=False)
+    assert done.exit_code == 2
     assert "Unset TORCH_DEVICE_BACKEND_AUTOLOAD" in done.stderr
 
 
@@ -233,8 +214,15 @@ def initialize(backend="gloo"):
 """
 
 
-def run_one_rank(text, **environ):
-    done = run(sys.executable, "-c", _ONE_RANK + text, GLOO_SOCKET_IFNAME="lo", **environ)
+def run_one_rank(text, python=None, **environ):
+    done = subprocess.run(
+        [python or forked_python(WITHOUT_HORA), "-c", _ONE_RANK + text],
+        env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"} | environ,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines(), done.stderr
 
@@ -250,8 +238,9 @@ for function in (c10d._new_process_group_helper, c10d.monitored_barrier, c10d.ba
 print(type(dist.ProcessGroupGloo.__new__), type(dist.ProcessGroup._register_backend))
 print("hora._core" in sys.modules)
 """
-    installed, log = run_one_rank(text, HORA_REPLACE_GLOO="")
-    assert installed == run_one_rank(text, TORCH_DEVICE_BACKEND_AUTOLOAD="0")[0]
+    # A fork server has imported Dynamo, which registers a backend of its own.
+    installed, log = run_one_rank(text, sys.executable, HORA_REPLACE_GLOO="")
+    assert installed == run_one_rank(text, sys.executable, TORCH_DEVICE_BACKEND_AUTOLOAD="0")[0]
     assert installed[0] == "gloo 1"
     assert "hora: " not in log
 

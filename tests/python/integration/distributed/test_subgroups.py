@@ -12,7 +12,7 @@ from support.jobs.fork_server import forked_python
 pytest.importorskip("torch")
 
 DEADLINE_S = 200
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
 _PROGRAM = Path(__file__).with_name("subgroup_program.py").read_text()
 
 

@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
+from support.jobs.fork_server import WITHOUT_HORA, forked_python
 
 torch = pytest.importorskip("torch")
 
@@ -20,8 +22,7 @@ from support.distributed.process_groups import (  # noqa: E402
 
 ROOT = Path(__file__).resolve().parents[4]
 MANUAL = ROOT / "docs/concepts/patches.md"
-HORARUN = (sys.executable, "-m", "hora.launch")
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
 
 # The programs load the entry point themselves, after they have changed or recorded PyTorch.
 _PRELUDE = """
@@ -41,15 +42,19 @@ def run(*argv, cwd=None, **environ):
         text=True,
         timeout=300,
         check=False,
-        env=os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | environ,
+        env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done
 
 
-def run_program(text, *launcher, **environ):
-    argv = *launcher, sys.executable, "-c", _PRELUDE + text
-    return run(*argv, TORCH_DEVICE_BACKEND_AUTOLOAD="0", **environ)
+def run_program(text, ranks=None, **environ):
+    """Runs the program without a launcher, or on this number of ranks."""
+    argv = forked_python(WITHOUT_HORA), "-c", _PRELUDE + text
+    environ |= {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0", "GLOO_SOCKET_IFNAME": "lo"}
+    if ranks is None:
+        return run(*argv, **environ)
+    return launched.run("-np", ranks, *argv, env=environ, timeout_s=300)
 
 
 def test_manual_has_a_row_for_each_module_of_patches():
@@ -121,7 +126,7 @@ except TypeError:
 print(*results)
 dist.destroy_process_group()
 """
-    done = run_program(_ON_A_NEW_RELEASE + text, *HORARUN, "-np", "2")
+    done = run_program(_ON_A_NEW_RELEASE + text, ranks=2)
     assert done.stdout.count(f"hora {'gloo ' * len(_FAILURES)}hora TypeError") == 2
 
 
@@ -133,7 +138,7 @@ dist.init_process_group("gloo")
 print(serves(dist.group.WORLD), serves(dist.new_group()))
 dist.destroy_process_group()
 """
-    done = run_program(_ON_A_NEW_RELEASE + text, *HORARUN, "-np", "2")
+    done = run_program(_ON_A_NEW_RELEASE + text, ranks=2)
     assert done.stdout.count("gloo gloo") == 2
     (warning,) = re.findall("hora: .*", done.stderr)
     assert re.fullmatch(
@@ -165,7 +170,7 @@ dist.destroy_process_group()
 
 
 def test_all_ranks_stay_on_gloo_with_one_warning_if_pytorch_lacks_a_name():
-    done = run_program(_WITHOUT_NAMES, *HORARUN, "-np", "2")
+    done = run_program(_WITHOUT_NAMES, ranks=2)
     reason = (
         f"PyTorch {torch.__version__} lacks torch._C._dynamo.eval_frame._FrameExecStrategy and "
         f"{1 + IS_LEGACY} more private name(s), which this version of hora needs. Upgrade hora"

@@ -4,32 +4,24 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from types import SimpleNamespace
 
 import hora
 import pytest
 from hora import elastic, runtime
-from support.jobs import bare
+from support.jobs import bare, launched
 from support.jobs.bare import BARE
 from support.jobs.fork_server import forked_python
 from support.recovery import checksum_job
 
+pytestmark = pytest.mark.extended
+
 DEADLINE_S = 300
 
 
-def horarun(*argv: str, python: str = sys.executable) -> tuple[int, str, str]:
-    """Runs horarun and returns its exit code, stdout and stderr."""
-    result = subprocess.run(
-        [python, "-m", "hora.launch", "--no-prefix", *argv],
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
-    )
-    return result.returncode, result.stdout, result.stderr
+def run_job(*argv: str, **options) -> launched.JobResult:
+    return launched.run("--no-prefix", *argv, timeout_s=DEADLINE_S, check=False, **options)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +43,7 @@ def horarun(*argv: str, python: str = sys.executable) -> tuple[int, str, str]:
 )
 def test_every_sample_counts_once_despite_failures(tmp_path, faults):
     limits = ("--start-timeout", "4", "--heartbeat", "0.5")
-    code, out, err = horarun(
+    code, out, err = run_job(
         "-np", "3", "--min-np", "1", *limits, *checksum_job.program(tmp_path, 3, faults)
     )
     assert code == 0, err
@@ -69,7 +61,7 @@ def test_every_sample_counts_once_despite_failures(tmp_path, faults):
 )
 def test_rank_that_exits_with_status_0_is_replaced(tmp_path, min_size, faults):
     argv = checksum_job.program(tmp_path, 2, faults)
-    code, out, err = horarun("-np", "2", "--min-np", min_size, *argv)
+    code, out, err = run_job("-np", "2", "--min-np", min_size, *argv)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
     assert err.count("exited with code 0 while the other ranks train") == 1
@@ -89,7 +81,7 @@ train(types.SimpleNamespace(sync=int, restore=int, on_reset=int))
 
 
 def test_rank_that_always_exits_with_status_0_fails_the_job():
-    code, out, err = horarun("-np=2", "--min-np=2", sys.executable, "-c", _ENDING, "1")
+    code, out, err = run_job("-np=2", "--min-np=2", sys.executable, "-c", _ENDING, "1")
     assert (code, out) == (1, "starts\n" * 4), err
     assert "too few ranks are left for --min-np after the exit of rank 1" in err
     assert err.count("rank 1 is no longer replaced") == 1
@@ -105,7 +97,7 @@ if os.pread(memory, 5, 0) != b"state":
     os.kill(os.getpid(), signal.SIGKILL)
 print("resumed")
 """
-    code, out, err = horarun("-np", "1", "--min-np", "1", sys.executable, "-c", text)
+    code, out, err = run_job("-np", "1", "--min-np", "1", sys.executable, "-c", text)
     assert (code, out) == (0, "resumed\n"), err
 
 
@@ -130,14 +122,14 @@ if not committed:
 """
     logs = tmp_path / "logs"
     options = ("-np", "2", "--min-np", "1", "--output-dir", str(logs))
-    code, _, err = horarun(*options, sys.executable, "-c", text, str(logs))
+    code, _, err = run_job(*options, sys.executable, "-c", text, str(logs))
     assert code == 0, err
     assert "hora: restarting the ranks from their last commit" in err
     for rank in (0, 1):
         assert (logs / f"rank.{rank}" / "stdout").read_text() == f"begins\nstate {rank}\n"
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_init_survives_rank_killed_before_init(tmp_path):
     text = f"""{BARE}
@@ -146,7 +138,7 @@ checksum_job.Plan(sys.argv[1], {{"1 starts": "kill"}}).once("starts")
 hvd.init()
 print(hvd.allreduce_(ones(1), "x").tolist())
 """
-    code, out, err = horarun("-np", "2", "--min-np", "2", sys.executable, "-c", text, str(tmp_path))
+    code, out, err = run_job("-np", "2", "--min-np", "2", sys.executable, "-c", text, str(tmp_path))
     assert (code, out) == (0, "[2.0]\n[2.0]\n"), err
 
 
@@ -170,7 +162,7 @@ train(hvd.elastic.TorchState())
 @pytest.mark.cpu_bound
 def test_process_sets_survive_recovery_and_retries_without_commit_are_limited():
     command = (sys.executable, "-c", _POISONED)
-    code, out, err = horarun("-np", "2", "--min-np", "2", *command, python=forked_python())
+    code, out, err = run_job("-np", "2", "--min-np", "2", *command, python=forked_python())
     assert (code, out) == (1, "a bad sample\n" * 3), err
 
 
@@ -200,7 +192,7 @@ train(hvd.elastic.TorchState())
 @pytest.mark.parametrize("activity", ["process set", "messages"])
 def test_loss_of_a_rank_interrupts_the_ranks_that_do_not_need_it(tmp_path, activity):
     command = (sys.executable, "-c", _BUSY_SURVIVORS, activity, str(tmp_path / "has_failed"))
-    code, out, err = horarun("-np", "3", "--min-np", "3", *command, python=forked_python())
+    code, out, err = run_job("-np", "3", "--min-np", "3", *command, python=forked_python())
     assert (code, set(out.split())) == (0, {"recovered"}), err
 
 
@@ -213,7 +205,7 @@ if hvd.rank() == 1:
 while True:
     hvd.allreduce_(ones(1), "x")
 """
-    code, _, err = horarun("-np", "2", "--min-np", "1", sys.executable, "-c", text)
+    code, _, err = run_job("-np", "2", "--min-np", "1", sys.executable, "-c", text)
     assert code == 7, err
     message = [line for line in err.splitlines() if line.startswith("hora: ")]
     assert "rank 1 (pid " in message[0], err
@@ -399,13 +391,10 @@ def test_ranks_follow_the_slots_of_each_host(two, tmp_path, hosts, options, chan
     assert (code, out.count("starts")) == (0, starts), out + err
 
 
-def test_default_threads_allow_for_the_listed_slots_beyond_np(monkeypatch):
-    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+def test_default_threads_allow_for_the_listed_slots_beyond_np():
     discovery = f"--host-discovery-script=echo localhost:{os.cpu_count()}"
-    launcher = [sys.executable, "-m", "hora.launch", "--no-prefix", "-np=1", discovery]
-    command = [*launcher, "printenv", "OMP_NUM_THREADS"]
-    out = subprocess.check_output(command, text=True, timeout=DEADLINE_S)
-    assert set(out.split()) == {"1"}
+    job = run_job("-np=1", discovery, "printenv", "OMP_NUM_THREADS", env={"OMP_NUM_THREADS": None})
+    assert (job.exit_code, set(job.stdout.split())) == (0, {"1"}), job.stderr
 
 
 # The rank on h2 unlists its host, and continues once the launcher has read that list.

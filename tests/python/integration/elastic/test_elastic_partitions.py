@@ -9,6 +9,8 @@ import pytest
 from support.network.hosts import DROP_PACKETS_TO, Hosts
 from support.recovery import checksum_job
 
+pytestmark = pytest.mark.extended
+
 DEADLINE_S = 60
 Run = Callable[..., tuple[int, str, str]]
 

@@ -5,22 +5,21 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import subprocess
 import sys
 
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
 from support.recovery import checksum_job
+
+pytestmark = pytest.mark.extended
 
 DEADLINE_S = 100
 ELASTIC = ("--no-prefix", "--min-np", "1")
 
 
-def horarun(*argv: str) -> tuple[int, str, str]:
-    """Runs an elastic job and returns its exit status, stdout and stderr."""
-    command = [sys.executable, "-m", "hora.launch", *ELASTIC, *argv]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    return done.returncode, done.stdout, done.stderr
+def run_job(*argv: str) -> launched.JobResult:
+    return launched.run(*ELASTIC, *argv, timeout_s=DEADLINE_S, check=False)
 
 
 REJOIN = f"""{BARE}
@@ -46,7 +45,7 @@ assert hvd.size() == 1
 
 def test_rank_killed_during_rendezvous_fails_it_immediately():
     argv = (sys.executable, "-c", REJOIN, "os.getpid()")
-    code, out, err = horarun("-np", "2", *argv)
+    code, out, err = run_job("-np", "2", *argv)
     assert code == 0, err
     expected = (
         r"PeerFailedError rank 1 \(pid \d+ on \S+\) was killed by SIGKILL "
@@ -84,7 +83,7 @@ def test_recovery_does_not_use_pickle(tmp_path, monkeypatch):
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     monkeypatch.setenv("PYTHONPATH", path)
     argv = checksum_job.program(tmp_path, 2, {"1 5": "kill"})
-    code, out, err = horarun("-np", "2", *argv)
+    code, out, err = run_job("-np", "2", *argv)
     assert code == 0, err
     checksum_job.check(out, [0, 1], 2)
 
@@ -110,5 +109,5 @@ except hvd.HoraError as error:
 @pytest.mark.skipif(not shutil.which("strace") or os.geteuid() != 0, reason="needs strace and root")
 def test_a_rank_that_dies_while_a_process_set_connects_is_named():
     options = ("-np", "3", "--backend", "flat-tcp", "--start-timeout", "1000")
-    _, out, err = horarun(*options, sys.executable, "-c", _DIES_WHILE_IT_CONNECTS)
+    _, out, err = run_job(*options, sys.executable, "-c", _DIES_WHILE_IT_CONNECTS)
     assert len(re.findall(r"PeerFailedError .*rank 1 \(pid", out)) == 2, out + err

@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.jobs.fork_server import horarun
+from support.jobs import launched
 
 pytest.importorskip("torch")
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 PREAMBLE = Path(__file__).with_name("stages_program.py").read_text()
 
@@ -40,12 +40,15 @@ report([first, teacher, train(state, 3, rate=2)])
 CONSECUTIVE_RESULT = [3, 3, 36]
 
 
-def run(folder, text, *killed, options=("-np", "2", "--min-np", "2"), arguments=(), start=""):
+def run(
+    folder, text, *killed, options=("-np", "2", "--min-np", "2"), arguments=(), start="", env=None
+):
     (folder / "train.py").write_text(start + PREAMBLE + text)
     for point in killed:
         (folder / point).touch()
-    (folder / "output").write_text("")
-    job = horarun(options, [str(folder / "train.py"), str(folder), *arguments], folder / "output")
+    job = launched.run_forked(
+        options, [str(folder / "train.py"), str(folder), *arguments], env=env, check=False
+    )
     assert not any((folder / point).exists() for point in killed), job.output
     return job
 
@@ -138,9 +141,9 @@ def test_restart_from_disk_skips_the_finished_stage_on_any_number_of_ranks(tmp_p
     check(tmp_path, job, CONSECUTIVE_RESULT, size=3)
 
 
-def test_stage_beyond_the_memory_limit_warns_and_training_stays_exact(tmp_path, monkeypatch):
-    monkeypatch.setenv("HORA_STAGE_MEMORY_BYTES", "0")
-    job = run(tmp_path, CONSECUTIVE.replace("first, teacher", "first"), "0.between")
+def test_stage_beyond_the_memory_limit_warns_and_training_stays_exact(tmp_path):
+    env = {"HORA_STAGE_MEMORY_BYTES": "0"}
+    job = run(tmp_path, CONSECUTIVE.replace("first, teacher", "first"), "0.between", env=env)
     check(tmp_path, job, [3, 36])
     assert re.search("skips call 1, .* without its final state.*HORA_STAGE_MEMORY", job.output)
 

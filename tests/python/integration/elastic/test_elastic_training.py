@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.jobs.fork_server import forked_python
 
 pytest.importorskip("torch")
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 DEADLINE_S = 300
 
@@ -35,15 +34,9 @@ def run(folder, script: str, *options: str, killed: tuple[str, ...], has_spares=
     python = sys.executable if has_spares else forked_python()
     for point in killed:
         (folder / point).touch()
-    result = subprocess.run(
-        [python, "-m", "hora.launch", "--no-prefix", *options, sys.executable, script, str(folder)],
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
+    result = launched.run(
+        "--no-prefix", *options, sys.executable, script, folder, python=python, timeout_s=DEADLINE_S
     )
-    assert result.returncode == 0, result.stderr
     assert result.stderr.count("was killed by SIGKILL") == len(killed), result.stderr
     return result.stdout.splitlines()
 

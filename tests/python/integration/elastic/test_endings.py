@@ -10,7 +10,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from support.jobs import launched
 from support.jobs.waiting import wait_until
+
+pytestmark = pytest.mark.extended
 
 PROGRAM = Path(__file__).with_name("endings_rank.py")
 TIMEOUT_S = 300
@@ -95,9 +98,7 @@ def start(request, tmp_path):
         if request.param == "two hosts":
             two = request.getfixturevalue("two")
             return two.start("h1", two.horarun("-H", "h1:1,h2:1", *argv))
-        launcher = [sys.executable, "-m", "hora.launch", "-np=2"]
-        pipe = subprocess.PIPE
-        return subprocess.Popen([*launcher, *argv], stdout=pipe, stderr=pipe, text=True)
+        return launched.start("-np=2", *argv, text=True).process
 
     return start_job
 

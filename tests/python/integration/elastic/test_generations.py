@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
 from support.jobs.fork_server import forked_python
+
+pytestmark = pytest.mark.extended
 
 DEADLINE_S = 300
 # ``report`` prints the rank's topology and the result of an allreduce. ``slot`` is its first rank.
@@ -34,17 +35,12 @@ def program(tmp_path: Path, text: str) -> list[str]:
     return [sys.executable, str(script)]
 
 
-def horarun(*argv: str, python: str = sys.executable, **env: str) -> tuple[int, list[dict], str]:
+def run_job(*argv: str, python: str = sys.executable, **env: str) -> tuple[int, list[dict], str]:
     """Returns the exit code, the ranks' reports and stderr."""
-    done = subprocess.run(
-        [python, "-m", "hora.launch", "--no-prefix", *argv],
-        env={**os.environ, "OMP_NUM_THREADS": "1", **env},
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
+    done = launched.run(
+        "--no-prefix", *argv, python=python, env=env, timeout_s=DEADLINE_S, check=False
     )
-    return done.returncode, parse_reports(done.stdout), done.stderr
+    return done.exit_code, parse_reports(done.stdout), done.stderr
 
 
 def parse_reports(out: str) -> list[dict]:
@@ -69,7 +65,7 @@ for turn in (2, 3):
 @pytest.mark.parametrize("backend", ["tcp", "flat-tcp"])  # on one host, the latter needs a store
 def test_three_of_four_ranks_continue(tmp_path, leaving, backend):
     argv = program(tmp_path, _SHRINK.replace("LEAVING", str(leaving)))
-    code, out, err = horarun("-np", "4", "--backend", backend, *argv)
+    code, out, err = run_job("-np", "4", "--backend", backend, *argv)
     assert code == 0, err
     assert [entry["topology"] for entry in out[:4]] == [
         [rank, 4, rank, 4, 0, 1] for rank in range(4)
@@ -93,7 +89,7 @@ for last in (2, 1, 0):
         break
     hvd.init()
 """
-    code, out, err = horarun("-np", "3", *program(tmp_path, text))
+    code, out, err = run_job("-np", "3", *program(tmp_path, text))
     assert code == 0, err
     assert [entry["topology"][:2] for entry in out] == [
         [0, 3],
@@ -126,7 +122,7 @@ for turn in range(12):
     hvd.init()
 report(turn=12, found=found)
 """
-    code, out, err = horarun("-np", "2", *program(tmp_path, text), HORA_SUMMARY="0")
+    code, out, err = run_job("-np", "2", *program(tmp_path, text), HORA_SUMMARY="0")
     assert code == 0, err
     for entry in out[-2:]:
         assert entry["found"][1] == entry["found"][11], entry["found"]
@@ -152,7 +148,7 @@ report(message="" if slot == 1 else message, waited=0 if slot == 1 else waited)
 """
     (tmp_path / "late").mkdir()
     argv = [*program(tmp_path, text), str(tmp_path / "late")]
-    code, out, err = horarun("-np", "3", "--start-timeout", "1.5", *argv)
+    code, out, err = run_job("-np", "3", "--start-timeout", "1.5", *argv)
     assert code == 0, err
     assert [entry["topology"][:2] for entry in out] == [[0, 3], [1, 3], [2, 3]]
     for entry in (out[0], out[2]):
@@ -173,7 +169,7 @@ try:
 except hvd.PeerFailedError as error:
     os.write(1, (json.dumps({"slot": slot, "message": str(error)}) + "\\n").encode())
 """
-    code, out, err = horarun("-np", "3", *program(tmp_path, text))
+    code, out, err = run_job("-np", "3", *program(tmp_path, text))
     assert code == 7, err
     assert [entry["slot"] for entry in out] == [0, 2]
     assert all("rank 1 (pid " in entry["message"] for entry in out)
@@ -187,7 +183,7 @@ _TRAINING = str(Path(__file__).with_name("next_generation_program.py"))
 def test_training_continues_in_the_next_generation():
     """The model and the optimizer survive. Process sets, graphs and ranks are the new group's."""
     pytest.importorskip("torch")
-    assert horarun("-np", "3", sys.executable, _TRAINING, python=forked_python()) == (0, [], "")
+    assert run_job("-np", "3", sys.executable, _TRAINING, python=forked_python()) == (0, [], "")
 
 
 @pytest.mark.parametrize(

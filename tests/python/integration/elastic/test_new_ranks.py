@@ -9,8 +9,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from support.jobs.fork_server import horarun
+from support.jobs import launched
 from support.jobs.waiting import wait_until
+
+pytestmark = pytest.mark.extended
 
 WARM_UP = Path(__file__).with_name("warm_up_rank.py")
 SLOW_SETUP = Path(__file__).with_name("slow_setup_rank.py")
@@ -23,8 +25,7 @@ TIMEOUT_S = 120
 @pytest.mark.parametrize("state", ["object", "late set", "join", "torch"])
 def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, state):
     options = ["-np=2", "--min-np=1", "--spares=0", "--no-prefix"]
-    job = horarun(options, [str(WARM_UP), str(tmp_path), state], tmp_path / "output")
-    assert job.exit_code == 0, job.output
+    job = launched.run_forked(options, [str(WARM_UP), str(tmp_path), state])
     assert job.output.count("step 6, rate 4, size 2") == 2, job.output
 
 
@@ -34,8 +35,7 @@ def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, state):
 )
 def test_reset_callbacks_run_first_only_if_a_new_rank_waits_for_them(tmp_path, case, size):
     options = ["-np=3", f"--min-np={size}", "--spares=0", "--reset-limit=1"]
-    job = horarun(options, [str(OTHER_SETUP), str(tmp_path), case], tmp_path / "output")
-    assert job.exit_code == 0, job.output
+    job = launched.run_forked(options, [str(OTHER_SETUP), str(tmp_path), case])
     assert job.output.count(f"counted {size} ranks") == size, job.output
 
 
@@ -47,10 +47,14 @@ from hora.elastic.state import BaseObjectState
 killed, shard = pathlib.Path(sys.argv[1], "killed"), pathlib.Path(sys.argv[1], "shard")
 is_replacement = killed.exists()
 hora.init()
+if "barrier" in sys.argv[2] and not is_replacement:
+    hora.barrier()
+ranks = hora.add_process_set([0]) if "set" in sys.argv[2] else hora.global_process_set
 while is_replacement and not shard.exists():
     time.sleep(0.01)
 
 def on_reset():
+    assert ranks.included()
     state.resets += 1
     shard.touch()
 
@@ -69,13 +73,13 @@ print(f"resets: {state.resets}")
 """
 
 
-def test_new_rank_may_wait_for_a_file_from_a_reset_callback(tmp_path):
+@pytest.mark.parametrize("setup", ["nothing", "set", "barrier", "barrier and set"])
+def test_new_rank_may_wait_for_a_file_from_a_reset_callback(tmp_path, setup):
     (tmp_path / "rank.py").write_text(WAITS_FOR_FILE)
     options = ["-np=2", "--min-np=2", "--spares=0", "--reset-limit=1", "--stall-abort=30"]
-    script = [sys.executable, str(tmp_path / "rank.py"), str(tmp_path)]
-    command = [sys.executable, "-m", "hora.launch", *options, *script]
-    job = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert (job.returncode, job.stdout.count("resets: 1")) == (0, 2), job.stderr
+    script = [sys.executable, str(tmp_path / "rank.py"), str(tmp_path), setup]
+    job = launched.run(*options, *script, timeout_s=TIMEOUT_S, check=False)
+    assert (job.exit_code, job.stdout.count("resets: 1")) == (0, 2), job.stderr
 
 
 def test_survivors_on_two_hosts_match_the_warm_up_step_of_a_new_rank(two, tmp_path):
@@ -88,8 +92,7 @@ def test_survivors_on_two_hosts_match_the_warm_up_step_of_a_new_rank(two, tmp_pa
 @pytest.mark.cpu_bound
 def test_new_rank_may_call_wrap_optimizer_outside_the_elastic_functions(tmp_path):
     options = ["-np=2", "--min-np=2", "--spares=0", "--no-prefix"]
-    job = horarun(options, [str(WRAPPED), str(tmp_path)], tmp_path / "output")
-    assert job.exit_code == 0, job.output
+    job = launched.run_forked(options, [str(WRAPPED), str(tmp_path)])
     assert len(list(tmp_path.glob("died in stage *"))) == 2
     assert job.output.count("the weights are those of one process") == 2, job.output
 
@@ -100,15 +103,10 @@ def job_that_prints(text: str, folder: Path, point: str) -> Iterator[subprocess.
     options = ["-np=2", "--min-np=2", "--spares=0", "--stall-warning=3"]
     script = [sys.executable, str(SLOW_SETUP), str(folder), point]
     with (folder / "output").open("w") as output:
-        job = subprocess.Popen(
-            [sys.executable, "-m", "hora.launch", *options, *script], stderr=output
-        )
-    try:
+        job = launched.start(*options, *script, stdout=None, stderr=output)
+    with job:
         wait_until(lambda: text in (folder / "output").read_text(), repr(text), TIMEOUT_S)
-        yield job
-    finally:
-        job.terminate()
-        job.wait(TIMEOUT_S)
+        yield job.process
 
 
 @pytest.mark.parametrize(
@@ -116,7 +114,7 @@ def job_that_prints(text: str, folder: Path, point: str) -> Iterator[subprocess.
     [
         ("before init", "rank 0: waiting for a replacement, because --min-np needs 1 more"),
         ("setup", "waiting for rank 1 to reach hvd.elastic.run. A replacement"),
-        ("training", "The ranks form a new group when an operation has waited 300 s"),
+        ("training", "After a timeout, the ranks form a new group"),
     ],
     ids=["before init", "setup", "training"],
 )
@@ -126,6 +124,7 @@ def test_survivor_says_what_it_waits_for_and_announces_no_abort(tmp_path, point,
         assert job.wait(TIMEOUT_S) == 0
     after_kill = (tmp_path / "output").read_text().partition("SIGKILL")[2]
     assert "aborts" not in after_kill
+    assert point != "setup" or "call hvd.barrier() before the wait" in after_kill
 
 
 def test_deadlock_with_a_new_rank_names_the_reset_callbacks(tmp_path):

@@ -6,7 +6,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.jobs.fork_server import horarun
+from support.jobs import launched
+
+pytestmark = pytest.mark.extended
 
 pytest.importorskip("torch")
 
@@ -18,8 +20,7 @@ RELEASED = Path(__file__).parents[2] / "release_format_5"
 def test_job_skips_the_stored_stages_and_continues_the_last(tmp_path, size):
     directory = shutil.copytree(RELEASED / "keep_in", tmp_path / "checkpoints")
     script = [str(RELEASED / "stages.py"), str(directory), "6"]
-    job = horarun(["-np", str(size)], script, tmp_path / "output")
-    assert job.exit_code == 0, job.output
+    job = launched.run_forked(["-np", str(size)], script)
     # With a momentum of 0.5, n steps give the weight 2n - 2 + 2 ** (1 - n).
     assert [line[4:] for line in job.output.splitlines() if line.startswith("[0] ")] == [
         "0: warmup gives 2.5 and leaves 2.5",

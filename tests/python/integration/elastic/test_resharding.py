@@ -7,13 +7,15 @@ from pathlib import Path
 
 import pytest
 from hora.errors import UsageError
-from support.jobs.fork_server import horarun
+from support.jobs import launched
 
 torch = pytest.importorskip("torch")
 
 from hora.torch.elastic.distributed.fsdp import Layout  # noqa: E402
 from hora.torch.elastic.resharding import reshard  # noqa: E402
 from hora.torch.elastic.state.value_encoding import TAG  # noqa: E402
+
+pytestmark = pytest.mark.extended
 
 RELEASED = Path(__file__).parents[2] / "release_format_4"
 
@@ -24,8 +26,7 @@ def test_released_checkpoint_trains_like_one_process_on_changing_ranks(tmp_path)
     directory = shutil.copytree(RELEASED / "fsdp_keep_in", tmp_path / "checkpoints")
     for step, (size, replicas) in zip((2, 4, 6), [(2, 1), (4, 2), (1, 0)], strict=True):
         script = [str(RELEASED / "fsdp.py"), str(directory), str(step + 2), str(replicas)]
-        job = horarun(["-np", str(size)], script, tmp_path / f"output{step}")
-        assert job.exit_code == 0, job.output
+        job = launched.run_forked(["-np", str(size)], script)
         assert job.output.count(f"starts at step {step}") == size, job.output
         assert "Warning" not in job.output
 

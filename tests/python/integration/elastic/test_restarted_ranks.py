@@ -13,7 +13,7 @@ from support.jobs.fork_server import forked_python
 
 pytest.importorskip("torch")
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 DEADLINE_S = 120
 

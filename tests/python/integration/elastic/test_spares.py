@@ -10,9 +10,11 @@ from pathlib import Path
 
 import hora
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
 
-DEADLINE_S = 60
+pytestmark = pytest.mark.extended
+
 # A module that creates one file for each process that imports it.
 MARK = """
 import os
@@ -52,23 +54,18 @@ raise RuntimeError("planned")
 """
 
 
-def horarun(folder: Path, spares: int, *argv: str) -> tuple[int, str, str]:
-    """Runs one rank with ``mark`` importable. Returns the exit code, stdout and stderr."""
+def run_job(folder: Path, spares: int, *argv: str) -> launched.JobResult:
+    """Runs one rank with ``mark`` importable."""
     (folder / "mark.py").write_text(MARK)
     for mark in folder.glob("imported.*"):
         mark.unlink()
     options = ("--min-np", "1", "--spares", str(spares), "--preload", "mark")
     paths = [str(folder), *filter(None, [os.environ.get("PYTHONPATH")])]
-    done = subprocess.run(
-        [sys.executable, "-m", "hora.launch", "--no-prefix", "-np", "1", *options, *argv],
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
-        input="typed",
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
-    )
-    return done.returncode, done.stdout, done.stderr
+    env = {"PYTHONPATH": os.pathsep.join(paths)}
+    with launched.start(
+        "--no-prefix", "-np", 1, *options, *argv, env=env, stdin=subprocess.PIPE
+    ) as job:
+        return job.finish(b"typed")
 
 
 @pytest.mark.parametrize("how", ["script", "module", "text"])
@@ -82,7 +79,7 @@ def test_a_spare_runs_the_command_as_a_new_process_does(tmp_path, how):
     }
     found = []
     for spares in (0, 1):
-        code, out, err = horarun(tmp_path, spares, sys.executable, "-X", "dev", *argv[how], "word")
+        code, out, err = run_job(tmp_path, spares, sys.executable, "-X", "dev", *argv[how], "word")
         assert code == 1, err
         assert f"was ready: {spares == 1}\n" in err
         traceback = err[err.index("Traceback") : err.index("planned")]
@@ -92,7 +89,7 @@ def test_a_spare_runs_the_command_as_a_new_process_does(tmp_path, how):
 
 
 def test_dead_spare_is_replaced_by_a_new_process(tmp_path):
-    code, _, err = horarun(tmp_path, 1, sys.executable, "-c", KILLED + PRINT_PROCESS_STATE, "spare")
+    code, _, err = run_job(tmp_path, 1, sys.executable, "-c", KILLED + PRINT_PROCESS_STATE, "spare")
     assert code == 1, err
     assert "was ready: False\n" in err
 
@@ -111,5 +108,5 @@ def test_only_a_plain_python_has_spares(tmp_path, argv):
     text = text.replace("@folder", str(tmp_path)).replace(
         'os.environ["HORA_SPARES"] != "0"', "False"
     )
-    assert horarun(tmp_path, 1, *argv, sys.executable, text)[0] == 0
+    assert run_job(tmp_path, 1, *argv, sys.executable, text)[0] == 0
     assert (tmp_path / "starts").read_text() == ".."

@@ -12,25 +12,24 @@ from pathlib import Path
 import pytest
 from hora.horovod.objects import with_copy_of
 from hora.launch.options.horovod_variables import python_path_with_alias
+from support.jobs import launched
 from support.jobs.fork_server import forked_python
 
 pytest.importorskip("torch")
 
 DEADLINE_S = 300  # for a whole job, start-up of torch included
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 MNIST = Path(__file__).with_name("mnist_program.py").read_text()
 
 IMPORTS = Path(__file__).with_name("imports_program.py").read_text()
 
 
-def run(
-    *argv: str, cwd: Path, python: str = sys.executable, **variables: str
-) -> subprocess.CompletedProcess[str]:
+def run(*argv: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
     dropped = ("HOROVOD_", "HORA_")
     environ = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
     return subprocess.run(
-        [python, "-m", *argv],
+        [sys.executable, "-m", *argv],
         cwd=cwd,
         env=environ | {"OMP_NUM_THREADS": "1"} | variables,
         capture_output=True,
@@ -62,12 +61,12 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     (folder / "train.py").write_text(MNIST)
     options = ("--timeline-filename", "trace.json", "--timeline-mark-cycles")
     argv = ("--horovod", "-np", "2", *options, "train.py", "--epochs", "2")
-    done = run("hora.launch", *argv, cwd=folder, python=forked_python())
-    assert (done.returncode, done.stderr) == (0, "")
+    done = launched.run(*argv, cwd=folder, python=forked_python(), timeout_s=DEADLINE_S)
+    assert done.stderr == ""
     return folder, done.stdout
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 def test_tutorial_trains_identically_on_both_ranks(trained: tuple[Path, str]) -> None:
     found = re.findall(r"rank (\d) of 2: loss (\S+) accuracy (\S+)", trained[1])
     by_rank = {rank: [line[1:] for line in found if line[0] == rank] for rank in "01"}
@@ -78,8 +77,16 @@ def test_tutorial_trains_identically_on_both_ranks(trained: tuple[Path, str]) ->
 
 def test_all_modules_import_and_shadow_an_installed_horovod(folder: Path) -> None:
     path = python_path(folder)
-    done = run("hora.launch", "--horovod", "-np", "1", "imports.py", cwd=folder, PYTHONPATH=path)
-    assert (done.returncode, done.stdout) == (0, "[0] all there\n"), done.stderr
+    done = launched.run(
+        "--horovod",
+        "-np",
+        1,
+        "imports.py",
+        cwd=folder,
+        env={"PYTHONPATH": path},
+        timeout_s=DEADLINE_S,
+    )
+    assert done.stdout == "[0] all there\n", done.stderr
 
 
 def test_ray_and_spark_ranks_shadow_an_installed_horovod(folder: Path) -> None:
@@ -137,8 +144,8 @@ def test_alias_works_without_horarun(folder: Path) -> None:
 
 def test_without_the_flag_nothing_changes(folder: Path) -> None:
     path = python_path(folder)
-    done = run("hora.launch", "-np", "1", "imports.py", cwd=folder, PYTHONPATH=path)
-    assert done.returncode == 1
+    done = launched.run("-np", 1, "imports.py", cwd=folder, env={"PYTHONPATH": path}, check=False)
+    assert done.exit_code == 1
     assert "the installed horovod" in done.stderr
 
 
@@ -161,7 +168,7 @@ except ValueError as error:
 
 def test_each_init_reads_the_current_horovod_variables(folder: Path) -> None:
     (folder / "set.py").write_text(VARIABLES)
-    done = run("hora.launch", "--horovod", "-np", "2", "set.py", cwd=folder, python=forked_python())
+    done = launched.run("--horovod", "-np", "2", "set.py", cwd=folder, python=forked_python())
     lines = [line for line in done.stdout.splitlines() if "refused: " not in line]
     expected = [f"[{rank}] {text}" for rank in "01" for text in ("2 4096", "2 8192", "[]")]
     assert sorted(lines) == expected, done.stderr
@@ -233,8 +240,7 @@ assert result.epoch() == 1
 
 def test_allgather_object_copies_the_own_object_only_under_horovods_name(folder: Path) -> None:
     (folder / "own.py").write_text(OBJECTS)
-    done = run("hora.launch", "--horovod", "-np", "2", "own.py", cwd=folder, python=forked_python())
-    assert done.returncode == 0, done.stderr
+    launched.run("--horovod", "-np", "2", "own.py", cwd=folder, python=forked_python())
 
 
 def test_copy_of_the_own_object_makes_no_python_call_per_number() -> None:

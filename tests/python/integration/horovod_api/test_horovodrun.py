@@ -13,6 +13,8 @@ import pytest
 from hora.version import IMPORTED_FROM
 from support.package import manual
 
+pytestmark = pytest.mark.extended
+
 # Importing horovod.torch would take seconds, and horovod.common needs no framework.
 TRAIN = """
 import os, hora, horovod.common.exceptions

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 
 import pytest
+from support.jobs import launched
 from support.launchers.mpiruns import AS_ROOT, path_to
+
+pytestmark = pytest.mark.extended
 
 FAKE_MPI = """
 import os
@@ -55,21 +56,7 @@ def test_warning_and_thread_support_depend_on_the_launcher(tmp_path, options, co
         "assert not hora.introspection.mpi_threads_supported()\n"
     )
     variables = {**AS_ROOT, "PATH": path_to("openmpi", tmp_path)} if uses_mpirun else {}
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "hora.launch",
-            "--horovod",
-            *options.split(),
-            sys.executable,
-            script,
-        ],
-        env=os.environ | variables,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
+    done = launched.run(
+        "--horovod", *options.split(), sys.executable, script, env=variables, timeout_s=120
     )
-    assert done.returncode == 0, done.stderr
     assert done.stderr.count("start it with horarun --mpi") == warnings

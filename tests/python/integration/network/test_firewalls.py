@@ -13,7 +13,10 @@ from support.jobs.fork_server import forked_python
 from support.network.hosts import SSH_PORT, Hosts, find_tool
 from support.recovery import checksum_job
 
-pytestmark = pytest.mark.skipif(not find_tool("nft"), reason="needs nftables")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not find_tool("nft"), reason="needs nftables"),
+]
 
 DEADLINE_S = 90
 PORTS = range(20000, 20012)  # the documented size for a host with two ranks

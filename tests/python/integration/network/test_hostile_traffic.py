@@ -19,6 +19,8 @@ from support.jobs.waiting import wait_until
 from support.network import packets, unauthenticated_client
 from support.network.hosts import Hosts
 
+pytestmark = pytest.mark.extended
+
 DEADLINE_S = 60.0
 ATTACK_S = 6.0
 RANKS = 4

@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 import sys
 
+import pytest
 from support.jobs.bare import BARE
+
+pytestmark = pytest.mark.extended
 
 DEADLINE_S = 60.0
 _SUM = (

@@ -22,6 +22,8 @@ pytest.importorskip("torch")
 import hora
 from support.jobs.bare import BARE, TORCH
 
+pytestmark = pytest.mark.extended
+
 DEADLINE_S = 60.0  # for a whole job, including the import of torch
 LIMIT_S = 5.0  # from a fault to the error on every surviving rank
 RANKS = 4  # two on each host

@@ -19,7 +19,11 @@ from benchmarks.cluster.ranks import fork_ranks
 
 ROOT = Path(__file__).resolve().parents[4]
 REASON = unavailable_reason("ss")
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.skipif(bool(REASON), reason=REASON)]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.cpu_bound,
+    pytest.mark.skipif(bool(REASON), reason=REASON),
+]
 
 
 @contextmanager

@@ -20,7 +20,11 @@ from benchmarks.cluster.network import Network, find_tool, ip, sent_bytes, unava
 from benchmarks.cluster.ranks import JobError, fork_ranks
 
 REASON = unavailable_reason("nft", "ss")
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.skipif(bool(REASON), reason=REASON)]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.cpu_bound,
+    pytest.mark.skipif(bool(REASON), reason=REASON),
+]
 MIB = 1 << 20
 TWO_CARDS = {"HORA_NETWORK_INTERFACES": "eth0,eth1"}
 

@@ -16,14 +16,16 @@ from typing import NamedTuple
 
 import hora
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
+
+pytestmark = pytest.mark.extended
 
 TESTS = Path(__file__).parents[3]
 HERE = (
     "python/parallel/operations/test_bad_input.py",
     "python/integration/operations/test_bad_input.py",
 )
-DEADLINE_S = 60  # for a whole job
 
 WORK = """
 hvd.init()
@@ -252,30 +254,12 @@ def test_job_succeeds_or_reports_the_error(tmp_path, case):
     os.mkfifo(tmp_path / "gate")
     package = Path(hora.__file__).parent
     subprocess.run(["cp", "--recursive", "--symbolic-link", package, tmp_path / "hora"], check=True)
-    result = subprocess.run(
-        [
-            *job.wrapper,
-            sys.executable,
-            "-m",
-            "hora.launch",
-            "-np",
-            str(job.ranks),
-            *job.options,
-            "--",
-            sys.executable,
-            *job.python,
-            "-c",
-            BARE + job.text,
-        ],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
-        text=True,
-        check=False,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        timeout=DEADLINE_S,
+    argv = "-np", job.ranks, *job.options, "--", sys.executable, *job.python, "-c", BARE + job.text
+    env = {"PYTHONPATH": str(tmp_path)}
+    result = launched.run(
+        *argv, wrapper=job.wrapper, cwd=tmp_path, env=env, stderr=subprocess.STDOUT, check=False
     )
-    assert result.returncode == job.code, result.stdout
+    assert result.exit_code == job.code, result.stdout
     if job.code:
         assert re.search(job.error_pattern, result.stdout), result.stdout
     else:
@@ -422,14 +406,13 @@ def names() -> frozenset[str]:
     return frozenset(found)
 
 
-@pytest.mark.parametrize("case", ELSEWHERE)
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
-def test_has_a_test(case):
-    assert not set(ELSEWHERE[case].split()) - names()
+def test_every_case_has_a_test():
+    assert not set(" ".join(ELSEWHERE.values()).split()) - names()
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_no_number_is_missing():
     text = "".join((TESTS / name).read_text() for name in HERE)

@@ -13,17 +13,24 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.package import manual
 from support.package.cpp_programs import compile_program
+
+pytestmark = pytest.mark.extended
 
 if not shutil.which("c++"):
     pytest.skip("no C++ compiler", allow_module_level=True)
 
 DEADLINE_S = 200
-HORARUN = (sys.executable, "-m", "hora.launch")
 GUIDE = "docs/guides/cpp.md"
 SCENARIOS = ("collectives", "groups", "asynchronous", "own_rank", "cancellation", "signals")
 ERROR_SCENARIOS = ("invalid_arguments", "mismatches", "timeouts", "aborts", "exceptions")
+
+
+def run_job(*argv) -> str:
+    env = {"HORA_RENDEZVOUS_DIR": os.environ["HORA_RENDEZVOUS_DIR"]}
+    return launched.run(*argv, env=env, timeout_s=DEADLINE_S).stdout
 
 
 def run(*argv, **options) -> str:
@@ -76,7 +83,7 @@ def test_a_program_without_launcher_is_one_rank(program):
 
 @pytest.mark.parametrize("scenario", [*SCENARIOS, *ERROR_SCENARIOS, "forks", "rejoins"])
 def test_horarun(program, scenario):
-    check_passed(run(*HORARUN, "-np", "3", program, scenario), 3)
+    check_passed(run_job("-np", "3", program, scenario), 3)
 
 
 @pytest.mark.parametrize("setting", ["GLIBCXX_USE_CXX11_ABI=0", "GLIBCXX_DEBUG"])
@@ -105,7 +112,7 @@ def port():
 
 def test_init_with_options_forms_a_job_beside_that_of_the_launcher(program, port, monkeypatch):
     monkeypatch.setenv("ADDRESS", f"localhost:{port}")
-    check_passed(run(*HORARUN, "-np", "3", program, "own_launcher"), 3)
+    check_passed(run_job("-np", "3", program, "own_launcher"), 3)
 
 
 def test_ranks_that_alternate_between_two_hosts(program, two):
@@ -152,7 +159,7 @@ hora.barrier()
 @pytest.mark.parametrize("cpp_rank", [0, 1])
 def test_a_job_mixes_cpp_and_python_ranks(program, cpp_rank):
     choose = f'[ "$RANK" = {cpp_rank} ] && exec "$0" beside_python; exec "$1" -c "$2"'
-    output = run(*HORARUN, "-np", "2", "sh", "-c", choose, program, sys.executable, _PYTHON_RANK)
+    output = run_job("-np", "2", "sh", "-c", choose, program, sys.executable, _PYTHON_RANK)
     assert f"passed: {cpp_rank} of 2" in output
 
 
@@ -182,7 +189,7 @@ def library(tmp_path_factory):
 @pytest.mark.parametrize(
     "launcher",
     [
-        (*HORARUN, "-np", "2"),
+        (sys.executable, "-m", "hora.launch", "-np", "2"),
         pytest.param((*_TORCHRUN, "--nproc-per-node", "2"), marks=pytest.mark.extended),
     ],
     ids=["horarun", "torchrun"],
@@ -202,10 +209,10 @@ def test_libtorch(tmp_path):
     includes = [f"-isystem{torch}/include{folder}" for folder in ("", "/torch/csrc/api/include")]
     libraries = [f"-L{torch}/lib", f"-Wl,-rpath,{torch}/lib", "-ltorch_cpu", "-lc10"]
     program = compile_program("torch_ranks", tmp_path, *includes, link=libraries)
-    check_passed(run(*HORARUN, "-np", "2", program, "tensors", "optimizer"), 2)
+    check_passed(run_job("-np", "2", program, "tensors", "optimizer"), 2)
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_the_guide_builds_and_runs_its_program(tmp_path):
     examples = "".join(path.read_text() for path in (manual.ROOT / "examples/cpp").glob("*.cc"))

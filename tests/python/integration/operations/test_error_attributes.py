@@ -1,17 +1,14 @@
 """The reason and the ranks of an error reach Python on every rank that raises it."""
 
-import os
 import pickle
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from hora.errors import ErrorReason, StallError
-from support.jobs.fork_server import forked_python
+from support.jobs import launched
 
 pytest.importorskip("torch")
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version]
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
 
 _HOROVOD_API = """
 import os, pytest, torch
@@ -64,15 +61,7 @@ assert not classify_error(RuntimeError("the loss is NaN"), 0).is_secondary
 
 def run_on_ranks(ranks, script, **environ):
     """Runs the script and asserts that every rank passes its own assertions."""
-    result = subprocess.run(
-        [forked_python(), "-m", "hora.launch", "-np", str(ranks), sys.executable, "-c", script],
-        env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
+    launched.run_forked(["-np", ranks], ["-c", script], env=environ, timeout_s=300)
 
 
 def test_lost_rank_is_recognized_in_the_errors_of_ddp_and_of_custom_operators():

@@ -6,13 +6,17 @@ import os
 import random
 import re
 import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 
 import psutil
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
-from support.jobs.local_job import DEADLINE_S, start, wait_for
+
+pytestmark = pytest.mark.extended
 
 # Follows BARE.
 TRAIN_FOREVER = """
@@ -34,17 +38,19 @@ except hvd.PeerFailedError as error:
 """
 
 
+def start(script: str, ranks: int, *options: str) -> launched.Launch:
+    argv = "-np", ranks, *options, "--", sys.executable, "-c", script
+    return launched.start(*argv, stderr=subprocess.STDOUT)
+
+
 def run(script: str, ranks: int, *options: str) -> tuple[int, str]:
-    job = start(script, ranks, *options)
-    try:
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    finally:
-        job.kill()
-    return job.returncode, output
+    with start(script, ranks, *options) as job:
+        code, output, _ = job.finish()
+    return code, output
 
 
 @pytest.mark.parametrize("attempt", range(16))
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_killed_rank_is_named_by_every_survivor(attempt: int, tmp_path: Path) -> None:
     """Sends SIGKILL to a random rank at a random time."""
@@ -52,14 +58,14 @@ def test_killed_rank_is_named_by_every_survivor(attempt: int, tmp_path: Path) ->
     ranks = 2 + attempt % 3
     victim = rng.randrange(ranks)
     job = start(BARE + TRAIN_FOREVER.format(directory=str(tmp_path)), ranks)
-    pids = [int(wait_for(tmp_path / f"pid.{rank}", job)) for rank in range(ranks)]
+    pids = [int(job.wait_for_file(tmp_path / f"pid.{rank}")) for rank in range(ranks)]
     # Shared memory has no name in /dev/shm, so it cannot leak there.
     assert not [pid for pid in pids if "/dev/shm/" in Path(f"/proc/{pid}/maps").read_text()]
     time.sleep(rng.random() * 0.2)  # the random moment
     killed_at = time.monotonic()
     os.kill(pids[victim], signal.SIGKILL)
-    output, _ = job.communicate(timeout=DEADLINE_S)
-    assert job.returncode == 128 + signal.SIGKILL, output
+    code, output, _ = job.finish()
+    assert code == 128 + signal.SIGKILL, output
     assert "SIGKILL" in output
     for rank in set(range(ranks)) - {victim}:
         raised_at, _, message = (tmp_path / f"error.{rank}").read_text().partition(" ")
@@ -221,14 +227,10 @@ def test_root_cause_that_exits_late_sets_the_exit_code(tmp_path: Path) -> None:
         2,
         "--grace-period=1",
     )
-    assert job.stdout
-    lines = []
-    while not lines or "is still running" not in lines[-1]:
-        lines.append(job.stdout.readline())
-        assert lines[-1], lines
+    job.wait_for(1, "is still running")
     (tmp_path / "noted").write_text("")
-    output, _ = job.communicate(timeout=DEADLINE_S)
-    assert job.returncode == 75, output
+    code, output, _ = job.finish()
+    assert code == 75, output
     assert re.search(r"hora: rank 1 \(pid \d+\) exited with code 75", output), output
 
 
@@ -297,10 +299,10 @@ def test_data_loader_workers_do_not_hide_a_death(tmp_path: Path) -> None:
         "tensors = [",
     )
     job = start(BARE + script.format(directory=str(tmp_path)), 2)
-    pids = [int(wait_for(tmp_path / f"pid.{rank}", job)) for rank in range(2)]
+    pids = [int(job.wait_for_file(tmp_path / f"pid.{rank}")) for rank in range(2)]
     time.sleep(0.3)  # the random moment
     os.kill(pids[1], signal.SIGKILL)
-    output, _ = job.communicate(timeout=DEADLINE_S)
+    output = job.finish().output
     assert "rank 1" in (tmp_path / "error.0").read_text(), output
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from support.jobs.fork_server import forked_python
+from support.jobs import launched
+
+pytestmark = pytest.mark.extended
 
 pytest.importorskip("torch")
 
@@ -21,9 +21,7 @@ SCRIPT = str(Path(__file__).with_name("fusion_bits_program.py"))
 @pytest.fixture(scope="module")
 def differing_elements() -> dict[str, str]:
     options = ("-np", "5", "--backend", "flat-tcp", "-x", "OMP_NUM_THREADS=1")
-    argv = [forked_python(), "-m", "hora.launch", *options, "--", sys.executable, SCRIPT]
-    job = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert job.returncode == 0, job.stdout + job.stderr
+    job = launched.run_forked(options, [SCRIPT], timeout_s=DEADLINE_S)
     return dict(re.findall(r"(\w+): (\d+) elements differ", job.stdout))
 
 

@@ -11,7 +11,7 @@ from support.network.hosts import Hosts
 pytest.importorskip("torch")
 
 DEADLINE_S = 300  # the tests use every core
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 PARALLEL = Path(__file__).parents[2] / "parallel"
 LAYERED_TESTS = (
     "operations/test_process_sets.py",

@@ -8,11 +8,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
 
 DEADLINE_S = 120
 PAIR = sorted(os.sched_getaffinity(0))[:2]
-pytestmark = pytest.mark.skipif(len(PAIR) < 2, reason="needs two CPUs")
+pytestmark = [pytest.mark.extended, pytest.mark.skipif(len(PAIR) < 2, reason="needs two CPUs")]
 
 HELPERS = Path(__file__).with_name("engine_threads.py").read_text()
 
@@ -72,27 +73,26 @@ open("imported", "w").close()
 """
 
 
-def horarun(
+def run_on_pair(
     script: str | Path, *options: str, wrapper: tuple[str, ...] = (), cwd: Path | None = None
 ) -> list[str]:
     """Runs a job on ``PAIR`` without OMP_NUM_THREADS. Returns its sorted output lines."""
     program = [str(script)] if isinstance(script, Path) else ["-c", script]
-    done = subprocess.run(
-        [*wrapper, sys.executable, "-m", "hora.launch", *options, sys.executable, *program],
-        env={name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"},
+    done = launched.run(
+        *options,
+        sys.executable,
+        *program,
+        wrapper=wrapper,
+        env={"OMP_NUM_THREADS": None},
         preexec_fn=lambda: os.sched_setaffinity(0, PAIR),
         cwd=cwd,
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=False,
+        timeout_s=DEADLINE_S,
     )
-    assert done.returncode == 0, done.stderr
     return sorted(done.stdout.splitlines())
 
 
 def test_helpers_give_the_same_bits_and_survive_fork_and_shutdown():
-    assert horarun(SAME_BITS, "-np", "2") == ["[0] done", "[1] done"]
+    assert run_on_pair(SAME_BITS, "-np", "2") == ["[0] done", "[1] done"]
 
 
 def test_rank_uses_its_own_cores_within_omp_num_threads():
@@ -100,9 +100,9 @@ def test_rank_uses_its_own_cores_within_omp_num_threads():
 
     if (core_limit() or 2) < 2:
         pytest.skip("the cgroup's CPU quota is less than two cores")
-    assert horarun(COUNT_HELPERS, "-np", "1") == ["[0] 1"]
-    assert horarun(COUNT_HELPERS, "-np", "1", "-x", "OMP_NUM_THREADS=1") == ["[0] 0"]
-    assert horarun(COUNT_HELPERS, "-np", "2", "-x", "OMP_NUM_THREADS=2") == ["[0] 0", "[1] 0"]
+    assert run_on_pair(COUNT_HELPERS, "-np", "1") == ["[0] 1"]
+    assert run_on_pair(COUNT_HELPERS, "-np", "1", "-x", "OMP_NUM_THREADS=1") == ["[0] 0"]
+    assert run_on_pair(COUNT_HELPERS, "-np", "2", "-x", "OMP_NUM_THREADS=2") == ["[0] 0", "[1] 0"]
 
 
 def test_ranks_and_windows_are_placed_on_a_faked_second_node(tmp_path):
@@ -115,7 +115,7 @@ def test_ranks_and_windows_are_placed_on_a_faked_second_node(tmp_path):
     wrapper = ("unshare", "--mount", "sh", "-c", mount, "sh")
     if subprocess.run([*wrapper, "true"], capture_output=True, check=False).returncode:
         pytest.skip("needs a mount namespace and a kernel with NUMA support")
-    lines = horarun(POLICIES, "-np", "2", "--bind-to", "numa", wrapper=wrapper)
+    lines = run_on_pair(POLICIES, "-np", "2", "--bind-to", "numa", wrapper=wrapper)
     assert lines == [f"[0] [{PAIR[0]}] 1 {{'prefer:0'}}", f"[1] [{PAIR[1]}] 1 set()"]
 
 
@@ -124,5 +124,5 @@ def test_restarted_rank_gets_the_cores_of_its_slot(tmp_path, spares):
     (tmp_path / "mark.py").write_text(MARK)
     options = ("-np", "2", "--min-np", "2", "--bind-to", "core", "--spares", str(spares))
     preload = ("--preload", "mark", "-x", f"PYTHONPATH={tmp_path}")
-    lines = horarun(RESTARTED, *options, *preload, cwd=tmp_path)
+    lines = run_on_pair(RESTARTED, *options, *preload, cwd=tmp_path)
     assert lines == [f"[0] [{PAIR[0]}] False", f"[1] [{PAIR[1]}] {spares == 1}"]

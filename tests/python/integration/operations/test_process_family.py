@@ -11,40 +11,22 @@ import time
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
 
-DEADLINE_S = 60  # for a whole job
+pytestmark = pytest.mark.extended
 
 
-def start(script: Path | str, ranks: int, **environ: str) -> subprocess.Popen[str]:
+def start(script: Path | str, ranks: int, **environ: str) -> launched.Launch:
     argv = [script] if isinstance(script, Path) else ["-c", script]
-    return subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "hora.launch",
-            "-np",
-            str(ranks),
-            "--grace-period",
-            "0.2",
-            "--",
-            sys.executable,
-            *argv,
-        ],
-        text=True,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        env=os.environ | environ,
-    )
+    options = "-np", ranks, "--grace-period", "0.2", "--"
+    return launched.start(*options, sys.executable, *argv, env=environ, stderr=subprocess.STDOUT)
 
 
 def run(script: Path | str, ranks: int = 2) -> tuple[int, str]:
-    job = start(script, ranks)
-    try:
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    finally:
-        job.kill()
-    return job.returncode, output
+    with start(script, ranks) as job:
+        code, output, _ = job.finish()
+    return code, output
 
 
 @pytest.mark.parametrize("begin", ["hvd.init()", "if __name__ == '__main__': hvd.init()"])
@@ -149,11 +131,9 @@ def test_a_stopped_rank_0_is_warned_about(tmp_path: Path) -> None:
         HORA_STALL_WARNING_SECONDS="0.5",
         HORA_STALL_ABORT_SECONDS="3",
     )
-    try:
+    with job:
         os.kill(int((tmp_path / "pid").read_text()), signal.SIGSTOP)
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    finally:
-        job.kill()
+        output = job.finish().output
     assert output.count("warning: 'x' has waited") == 1, output
     assert re.search(r"warning: .* missing on rank 0\. Rank 0 on \S+ is stopped", output), output
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 # What rank 1 does while the allreduce of x is in flight, and the expected error.
 MISTAKES = {
@@ -24,9 +24,9 @@ PROGRAM = str(Path(__file__).with_name("race_check_program.py"))
 
 @pytest.fixture(scope="module")
 def errors():
-    horarun = sys.executable, "-m", "hora.launch", "-np", "2", "--no-prefix"
-    argv = *horarun, "-x", "HORA_CHECK_TENSORS=1", sys.executable, PROGRAM, *MISTAKES
-    return json.loads(subprocess.check_output(argv, timeout=300))
+    options = "-np", 2, "--no-prefix", "-x", "HORA_CHECK_TENSORS=1"
+    job = launched.run(*options, sys.executable, PROGRAM, *MISTAKES, timeout_s=300)
+    return json.loads(job.stdout)
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 
+import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
+
+pytestmark = pytest.mark.extended
 
 _PROGRAM = """
 import signal, subprocess
@@ -35,7 +38,4 @@ hvd.shutdown()
 
 
 def test_threads_block_asynchronous_signals_but_child_processes_do_not(tmp_path):
-    rank = [sys.executable, "-c", BARE + _PROGRAM, tmp_path]
-    subprocess.run(
-        [sys.executable, "-m", "hora.launch", "-np", "2", *rank], timeout=120, check=True
-    )
+    launched.run("-np", 2, sys.executable, "-c", BARE + _PROGRAM, tmp_path, timeout_s=120)

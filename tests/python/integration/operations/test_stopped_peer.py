@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from support.jobs import bare
+from support.jobs import bare, launched
 from support.jobs.bare import BARE, TORCH
-from support.jobs.local_job import DEADLINE_S, start
 from support.launchers import mpiruns
+
+pytestmark = pytest.mark.extended
 
 JOB = Path(__file__).with_name("stopped_peer_job.py")
 SMALL = 4
@@ -21,23 +21,11 @@ OPERATORS = TORCH + "import torch, hora.torch.operations.custom_ops"
 
 def run_job(case: str, elements: int, *options: str, **variables: str) -> None:
     path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
-    launcher = [sys.executable, "-m", "hora.launch", "-np", "2", *options]
-    with subprocess.Popen(
-        [*launcher, sys.executable, str(JOB), case, str(elements)],
-        env=os.environ | {"PYTHONPATH": path} | variables,
-        text=True,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-    ) as job:
-        assert_finishes(job)
+    assert_finishes(*options, sys.executable, JOB, case, elements, PYTHONPATH=path, **variables)
 
 
-def assert_finishes(job: subprocess.Popen[str]) -> None:
-    try:
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    finally:
-        job.terminate()
-    assert job.returncode == 0, output
+def assert_finishes(*argv: object, **variables: str) -> None:
+    output = launched.run("-np", 2, *argv, env=variables).output
     assert "rank 0 has finished" in output, output
 
 
@@ -96,7 +84,9 @@ while not done.exists():
     ids=["symmetric_memory", "operator"],
 )
 def test_handler_can_exit_from_a_call_that_a_peer_never_makes(tmp_path, imports, call):
-    assert_finishes(start(imports + _LONE_CALL.format(folder=str(tmp_path), call=call), 2))
+    assert_finishes(
+        sys.executable, "-c", imports + _LONE_CALL.format(folder=str(tmp_path), call=call)
+    )
 
 
 # Rank 1 never pushes, so the synchronous server does not answer rank 0.
@@ -116,4 +106,4 @@ if os.environ["RANK"] == "0":
 
 
 def test_handler_cannot_use_the_parameter_client_that_it_has_interrupted():
-    assert_finishes(start(BARE + _SERVER_CALL, 2, "--servers", "1"))
+    assert_finishes("--servers", 1, sys.executable, "-c", BARE + _SERVER_CALL)

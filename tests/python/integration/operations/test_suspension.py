@@ -10,11 +10,15 @@ import time
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.jobs.bare import BARE
-from support.jobs.local_job import DEADLINE_S, start, wait_for
+from support.jobs.waiting import wait_until
 from support.network.hosts import Hosts
 
+pytestmark = pytest.mark.extended
+
 TIMEOUT_S = 4
+DEADLINE_S = 60  # for a whole job
 
 # The last rank makes its call only after the job has been resumed.
 LATE_CALL = """
@@ -42,7 +46,9 @@ timeout = timedelta(seconds={TIMEOUT_S})
 def suspend_until_after_the_timeout(job, folder: Path, ranks: int, stop, resume) -> None:
     try:
         for rank in range(ranks):
-            wait_for(folder / f"ready.{rank}", job)
+            ready = folder / f"ready.{rank}"
+            wait_until(lambda x=ready: x.exists() or job.poll() is not None, ready.name, DEADLINE_S)
+            assert ready.exists(), job.communicate()
         time.sleep(0.3)  # lets the calls begin; otherwise the test would check nothing
         stop()
         time.sleep(TIMEOUT_S + 1.5)
@@ -75,7 +81,8 @@ def suspend_until_after_the_timeout(job, folder: Path, ranks: int, stop, resume)
 def test_call_survives_ctrl_z(tmp_path, imports, ranks, option, before, call):
     folder = str(tmp_path)
     script = LATE_CALL.format(folder=folder, before=before.format(folder=folder), call=call)
-    job = start(imports + script, ranks, *((option, str(TIMEOUT_S)) if option else ()))
+    options = (option, TIMEOUT_S) if option else ()
+    job = launched.start("-np", ranks, *options, sys.executable, "-c", imports + script).process
     suspend_until_after_the_timeout(
         job,
         tmp_path,

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
+from support.jobs import launched
 from support.jobs.fork_server import forked_python
-from support.jobs.local_job import start, wait_for
 
 pytest.importorskip("torch")
 
 DEADLINE_S = 300  # for a whole job
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 REDUCE_FOREVER = """
 import os, sys
@@ -60,24 +61,17 @@ print("done", flush=True)
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_rank_killed_during_in_place_reduction_is_named(ranks: int, tmp_path: Path) -> None:
-    job = start(REDUCE_FOREVER.format(directory=str(tmp_path)), ranks, python=forked_python())
-    try:
-        pids = [int(wait_for(tmp_path / f"pid.{rank}", job, DEADLINE_S)) for rank in range(ranks)]
+    argv = "-np", ranks, sys.executable, "-c", REDUCE_FOREVER.format(directory=str(tmp_path))
+    with launched.start(*argv, python=forked_python(), timeout_s=DEADLINE_S) as job:
+        pids = [int(job.wait_for_file(tmp_path / f"pid.{rank}")) for rank in range(ranks)]
         os.kill(pids[1], signal.SIGKILL)
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    finally:
-        job.kill()
-    assert job.returncode != 0
+        result = job.finish()
+    assert result.exit_code != 0
     for rank in range(ranks):
         if rank != 1:
-            assert "rank 1" in (tmp_path / f"error.{rank}").read_text(), output
+            assert "rank 1" in (tmp_path / f"error.{rank}").read_text(), result.output
 
 
 def test_memory_stays_usable_after_shutdown() -> None:
-    job = start(TWO_JOBS, 2, python=forked_python())
-    try:
-        output, _ = job.communicate(timeout=DEADLINE_S)
-    finally:
-        job.kill()
-    assert job.returncode == 0, output
+    output = launched.run_forked(["-np", 2], ["-c", TWO_JOBS], timeout_s=DEADLINE_S).output
     assert output.count("done") == 2

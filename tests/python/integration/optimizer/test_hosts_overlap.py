@@ -11,6 +11,8 @@ from support.training.training_loops import COUNT, FIRST
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
+pytestmark = pytest.mark.extended
+
 RELOAD_WITH_OVERFLOW = 1982  # a seed that loads residuals in a step that lowers the loss scale
 NAN_IN_TWO_LAYOUTS = 473  # a seed that converts an overflow whose layout differs between ranks
 

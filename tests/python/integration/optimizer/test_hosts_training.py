@@ -17,7 +17,7 @@ pytest.importorskip("sklearn")
 from support.training.digits import check_training, training_words
 
 DEADLINE_S = 300
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 GLOO = Path(_core.__file__).with_name("hora_gloo.so")
 
 

@@ -12,6 +12,8 @@ from support.training.training_loops import COUNT
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 
+pytestmark = pytest.mark.extended
+
 EPOCHS = 3
 
 

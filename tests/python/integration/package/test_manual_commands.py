@@ -11,7 +11,7 @@ from support.package import manual
 from support.package.manual_commands import check, prepare, shell
 
 DEADLINE_S = 100
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 COMMANDS = manual.commands("")
 
 

@@ -14,7 +14,7 @@ from support.package import manual
 from support.package.manual_commands import check, prepare, shell
 
 DEADLINE_S = 100
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 PROGRAMS = Path(sys.executable).parent
 OVER_HOSTS = manual.commands("hosts")
 OVER_MPI = manual.commands("mpi")

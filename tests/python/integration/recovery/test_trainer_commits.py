@@ -4,31 +4,23 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import hora
 import pytest
+from support.jobs import launched
 from support.jobs.fork_server import forked_python
 from support.launchers.fake_ssh import FakeSsh
 
 PROGRAM = str(Path(__file__).parents[2] / "support/recovery/stage_training.py")
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 
 def run_job(python: str, *argv: str, **environ: str) -> tuple[list[tuple[int, int, int]], str]:
     """Returns the fold, first step and weight of the last attempt's trainings, and stderr."""
     options = "--max-restarts", "2", "--commit-steps", "1", "--spares", "0"
-    done = subprocess.run(
-        [python, "-m", "hora.launch", *options, *argv],
-        env=os.environ | environ,
-        capture_output=True,
-        text=True,
-        timeout=110,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    done = launched.run(*options, *argv, python=python, env=environ, timeout_s=110)
     found = re.findall(r"attempt (\d) fold (\d) from (\d) weight (\d+)", done.stdout)
     return [tuple(map(int, row[1:])) for row in found if row[0] == found[-1][0]], done.stderr
 

@@ -25,6 +25,8 @@ from hora.ray_spark.cluster_task import (
 from hora.ray_spark.elastic_driver import ElasticDriver
 from support.launchers.launcher_variables import check_variables
 
+pytestmark = pytest.mark.extended
+
 HOSTS = ["127.0.0.1"] * 2
 
 
@@ -72,7 +74,7 @@ def fail_on_rank_1():
     hora.allreduce(numpy.ones(1))
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_ranks_need_no_torch(call):
     assert [future.result() for future in call(add_up_without_torch)] == [

@@ -17,6 +17,8 @@ from support.jobs.bare import BARE
 from support.jobs.waiting import wait_until
 from support.network.hosts import Hosts
 
+pytestmark = pytest.mark.extended
+
 DEADLINE_S = 60.0
 # The time allowed for reporting a startup failure, on a loaded machine.
 STARTUP_FAILURE_S = 20.0
@@ -90,7 +92,7 @@ def check_topology(received: list[dict], sizes: list[int]) -> None:
         assert assignment["store"].startswith("10.77.0.1:")
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_ranks_of_two_hosts_get_their_topology(two):
     code, out, err = two.run("h1", two.horarun("-H", "h1:2,h2:2", *python(REPORT)))

@@ -6,7 +6,10 @@ import os
 import shutil
 import sys
 
+import pytest
 from support.network.hosts import Hosts
+
+pytestmark = pytest.mark.extended
 
 PROGRAM = """
 import os

@@ -22,7 +22,7 @@ from support.network.separate_hosts import PRIVATE_DIRECTORIES, SeparateHosts, S
 from support.package.cpp_programs import compile_program
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.cpu_bound
+pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 DEADLINE_S = 100
 HORARUN = (sys.executable, "-m", "hora.launch")

@@ -12,10 +12,13 @@ from pathlib import Path
 
 import pytest
 from hora import _core
+from support.jobs import launched
 from support.jobs.bare import BARE
 from support.launchers.mpiruns import AS_ROOT, need_plugin, network_options, path_to
 from support.launchers.ranks import check_ranks, rank_words
 from support.network.hosts import Hosts
+
+pytestmark = pytest.mark.extended
 
 pytest.importorskip("torch")
 
@@ -43,7 +46,7 @@ def run(argv, env):
     )
 
 
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_mpirun_ranks_rendezvous(family, tmp_path, rank_env):
     argv = [f"mpirun.{family}", *OPTIONS[family], "-np", "4", *rank_words(tmp_path)]
@@ -200,7 +203,6 @@ def test_a_rank_with_another_mpi_is_named_by_all(tmp_path, rank_env):
 
 def test_mpi_backend_without_mpirun_suggests_the_launcher(tmp_path):
     """Ranks that horarun starts without mpirun do not share an MPI world."""
-    launcher = [sys.executable, "-m", "hora.launch", "-np", "2", "--backend", "flat-mpi", "--"]
-    done = run([*launcher, *rank_words(tmp_path)], os.environ)
-    assert done.returncode != 0
-    assert "start with mpirun or horarun --mpi" in done.stdout + done.stderr
+    done = launched.run("-np", 2, "--backend", "flat-mpi", "--", *rank_words(tmp_path), check=False)
+    assert done.exit_code != 0
+    assert "start with mpirun or horarun --mpi" in done.output

@@ -18,6 +18,8 @@ from support.launchers.pmi_ranks import WITHOUT_HOME, steps
 from support.launchers.ranks import check_ranks, rank_words
 from support.network.hosts import Hosts
 
+pytestmark = pytest.mark.extended
+
 WHEELS = Path(sys.prefix) / "mpi"  # HORA_SETUP_ALL=1 make setup installs them
 MPIS = {
     "openmpi": ("mpirun.openmpi", "libmpi.so.40"),

@@ -16,6 +16,8 @@ from support.package import manual
 from support.package.manual_commands import check, prepare, shell
 from support.recovery import checksum_job
 
+pytestmark = pytest.mark.full
+
 pytest.importorskip("torch")
 if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
@@ -41,7 +43,7 @@ def rank_env(tmp_path):
     ],
     ids=["one node", "two nodes"],
 )
-@pytest.mark.smoke
+@pytest.mark.basic
 @pytest.mark.torch_independent
 def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
     argv = ("srun", "--overcommit", *options, *rank_words(tmp_path))

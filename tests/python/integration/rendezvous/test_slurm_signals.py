@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 
 import pytest
@@ -12,7 +11,7 @@ from support.launchers.slurm import Slurm, unavailable_reason
 if reason := unavailable_reason():
     pytest.skip(reason, allow_module_level=True)
 
-slow = pytest.mark.skipif("TEST_SCHEDULERS" not in os.environ, reason="run `make test-schedulers`")
+pytestmark = pytest.mark.full
 
 SETTINGS = """\
 SchedulerParameters=batch_sched_delay=0
@@ -41,7 +40,7 @@ EXEC = "exec"
 TRAP = "trap : TERM;"
 
 
-@pytest.fixture(scope="module", params=["pgid", pytest.param("linuxproc", marks=slow)])
+@pytest.fixture(scope="module", params=["pgid", pytest.param("linuxproc", marks=pytest.mark.slow)])
 def proctrack(request):
     """pgid signals a step's process group. linuxproc, like cgroup, signals all its processes."""
     return request.param
@@ -98,8 +97,8 @@ def test_scancel(slurm, proctrack, tmp_path):
     ("target", "launchers"),
     [
         ("--batch", (SRUN, ELASTIC, LOCAL)),
-        pytest.param("--full", (SRUN, ELASTIC, LOCAL), marks=slow),
-        pytest.param("--quiet", (SRUN, ELASTIC), marks=slow),  # signals only the steps
+        pytest.param("--full", (SRUN, ELASTIC, LOCAL), marks=pytest.mark.slow),
+        pytest.param("--quiet", (SRUN, ELASTIC), marks=pytest.mark.slow),  # signals only the steps
     ],
 )
 def test_scancel_with_a_signal(slurm, tmp_path, target, launchers):
@@ -109,7 +108,7 @@ def test_scancel_with_a_signal(slurm, tmp_path, target, launchers):
     assert run_jobs(slurm, tmp_path, [(EXEC, options) for options in launchers], send) == {}
 
 
-@slow
+@pytest.mark.slow
 def test_ranks_are_killed_after_the_grace_period(slurm, tmp_path):
     def send(jobs):
         slurm.run("scancel", "--signal=TERM", "--batch", *jobs)
@@ -118,7 +117,7 @@ def test_ranks_are_killed_after_the_grace_period(slurm, tmp_path):
     assert list(run_jobs(slurm, tmp_path, cases, send, grace_s=1, checkpoint_s="20 20")) == cases
 
 
-@slow
+@pytest.mark.slow
 def test_time_limit(slurm, proctrack, tmp_path):
     def shorten(jobs):
         for job in jobs:
@@ -127,7 +126,7 @@ def test_time_limit(slurm, proctrack, tmp_path):
     assert run_jobs(slurm, tmp_path, all_cases(proctrack), shorten) == {}
 
 
-@slow
+@pytest.mark.slow
 def test_preemption(slurm, proctrack, tmp_path):
     def preempt(_):
         urgent = ("-phigh", "-N2", "--exclusive", "--output=/dev/null", "--wrap=true")

@@ -12,6 +12,8 @@ from support.launchers.ranks import check_ranks, rank_words
 from support.launchers.torchruns import DEADLINE_S, TORCHRUN, run_on
 from support.network.hosts import Hosts
 
+pytestmark = pytest.mark.extended
+
 pytest.importorskip("torch")
 
 

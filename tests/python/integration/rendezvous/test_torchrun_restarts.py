@@ -8,6 +8,8 @@ import pytest
 from support.jobs.bare import BARE
 from support.launchers.torchruns import DEADLINE_S, TORCHRUN, run_on
 
+pytestmark = pytest.mark.extended
+
 pytest.importorskip("torch")
 
 

@@ -178,7 +178,7 @@ def test_new_rank_joins_without_a_state(hvd, start):
 def test_failure_in_the_first_step_leaves_nothing_pending(hvd, monkeypatch):
     """Otherwise restoring the optimizer would wait for the gradients and fail too."""
 
-    def fail(*_):
+    def fail(*_, **__):
         raise hvd.PeerFailedError("gone")
 
     reinit(hvd)  # resets the optimizers' sequence numbers

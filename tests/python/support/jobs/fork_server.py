@@ -1,6 +1,6 @@
 """A replacement for ``sys.executable`` that forks from a server which has already imported torch.
 
-    subprocess.run([forked_python(), "-m", "hora.launch", "-np", "2", sys.executable, "train.py"])
+    launched.run("-np", 2, sys.executable, "train.py", python=forked_python())
 
 Importing torch takes a rank longer than a small training. The command accepts a script, ``-c`` or
 ``-m``, and runs it with the caller's environment, directory, descriptors and emulated host. If it
@@ -25,6 +25,7 @@ import json
 import os
 import re
 import runpy
+import secrets
 import select
 import shutil
 import signal
@@ -36,12 +37,16 @@ import threading
 import time
 import types
 import warnings
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
-TIMEOUT_S = 60
 _MAX_DESCRIPTORS = 64
+# As the argument of forked_python, selects a server that has not imported hora. It cannot fork the
+# ranks of a launcher, so use its command as the interpreter of the ranks.
+WITHOUT_HORA = "--without-hora"
+_OWNER = "TEST_FORK_SERVER_OWNER"
 
 # Sends its descriptors and a request, and then ends in the same way as the forked process.
 _CLIENT = """#!{python} -IS
@@ -61,10 +66,33 @@ sys.exit(code)
 """
 
 
+def share_servers() -> None:
+    """Makes this process and its descendants use the same servers, which exit when it does."""
+    os.environ[_OWNER] = f"{os.getpid()}-{secrets.token_hex(4)}"
+
+
 @functools.cache
 def forked_python(*modules: str) -> str:
     """Returns the path of the command. The first call starts a server that imports ``modules``."""
-    folder = Path(tempfile.mkdtemp(prefix="hora-fork-"))
+    if _OWNER not in os.environ:
+        share_servers()
+    owner = os.environ[_OWNER]
+    kind = zlib.crc32(repr((sys.executable, modules)).encode())
+    folder = Path(tempfile.gettempdir(), f"hora-fork-{owner}-{kind:x}")
+    folder.mkdir(mode=0o700, exist_ok=True)
+    assert folder.lstat().st_uid == os.geteuid(), f"{folder} belongs to another user"
+    command = folder / "python"
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not command.exists():
+            _start_server(folder, int(owner.partition("-")[0]), modules)
+    subprocess.run([command, "-c", ""], check=True)  # no job's timeout includes the imports
+    return str(command)
+
+
+def _start_server(folder: Path, owner_pid: int, modules: Sequence[str]) -> None:
+    from support.jobs.pidfd import pidfd_open  # the server cannot import this package
+
     command = folder / "python"
     address = str(folder / "socket")
     command.write_text(_CLIENT.format(python=sys.executable, address=address))
@@ -75,42 +103,15 @@ def forked_python(*modules: str) -> str:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(address)
         listener.listen()
-        server = subprocess.Popen(
-            [sys.executable, "-u", __file__, str(listener.fileno()), *modules],
+        owner = pidfd_open(owner_pid)
+        subprocess.Popen(
+            [sys.executable, "-u", __file__, str(listener.fileno()), str(owner), *modules],
             env=env,
-            stdin=subprocess.PIPE,
+            stdin=subprocess.PIPE,  # forked processes inherit sys.stdin, which must not seek
             stdout=subprocess.DEVNULL,
-            pass_fds=[listener.fileno()],
-        )
-    atexit.register(server.stdin.close)  # the server exits at the end of its input
-    subprocess.run([command, "-c", ""], check=True)  # no job's timeout includes the imports
-    return str(command)
-
-
-class JobResult(NamedTuple):
-    exit_code: int
-    output: str  # stdout and stderr
-
-
-def horarun(
-    options: Sequence[str], script: Sequence[str], log: Path, modules: Sequence[str] = ()
-) -> JobResult:
-    """Runs ``horarun OPTIONS python SCRIPT`` and appends its output to ``log``."""
-    launcher = [forked_python(*modules), "-m", "hora.launch", *options]
-    with log.open("a") as file:
-        try:
-            code = subprocess.call(
-                [*launcher, sys.executable, *script],
-                env=os.environ | {"OMP_NUM_THREADS": "1"},
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=file,
-                timeout=TIMEOUT_S,
-            )
-        except subprocess.TimeoutExpired:
-            code = -signal.SIGKILL
-            print(f"the job was killed after a timeout of {TIMEOUT_S} s", file=file)
-    return JobResult(code, log.read_text())
+            pass_fds=[listener.fileno(), owner],
+        ).stdin.close()
+        os.close(owner)
 
 
 class _ForkedRank:
@@ -191,12 +192,11 @@ def _run_python(argv: Sequence[str]) -> None:
     """Runs ``python ARGV`` in this process."""
     import numpy
     import torch
-    from hora import c10d_backend
 
     torch.default_generator.seed()  # otherwise all ranks would start with equal parameters
     numpy.random.seed()
-    if argv[:2] != ["-m", "hora.launch"]:
-        c10d_backend.register()  # as ``import torch`` does
+    if argv[:2] != ["-m", "hora.launch"] and os.getenv("TORCH_DEVICE_BACKEND_AUTOLOAD") != "0":
+        importlib.import_module("_hora_autoload").register()  # as ``import torch`` does
     folder = "" if argv[0] in ("-c", "-m") else os.path.dirname(os.path.realpath(argv[0]))
     sys.path[:1] = [folder, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     if argv[0] == "-m":
@@ -239,8 +239,12 @@ def _exit_after(main: Callable[[], None]) -> NoReturn:
         os._exit(code)
 
 
-def _preload() -> None:
+def _preload(modules: Sequence[str]) -> None:
     """Imports the modules that a rank needs, including those that torch loads on first use."""
+    if WITHOUT_HORA in modules:
+        os.environ["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"
+        importlib.import_module("torch._dynamo")
+        return
     import hora.torch as hvd
     import hora.torch.elastic.distributed.process_groups
     import psutil  # noqa: F401
@@ -251,14 +255,13 @@ def _preload() -> None:
     from hora.launch.ranks import rank_process
 
     rank_process.spawn = _ForkedRank
-    for name in sys.argv[2:]:
+    for name in modules:
         importlib.import_module(name)
     for name in hora.torch.__all__:
         getattr(hvd, name)
     model = torch.nn.Linear(2, 2)
     model(torch.ones(2)).sum().backward()
     torch.optim.Adam(model.parameters()).step()
-    gc.freeze()
 
 
 def _run_request(request: dict[str, Any], fds: Sequence[int]) -> None:
@@ -279,19 +282,20 @@ def _run_request(request: dict[str, Any], fds: Sequence[int]) -> None:
 
 def _serve_client(client: socket.socket) -> None:
     """Replies with the exit code once all processes have exited. Kills them if the client exits."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    fds = socket.recv_fds(client, 1, _MAX_DESCRIPTORS)[1]
+    with client.makefile() as file:
+        request = json.loads(file.readline())
+    if (pid := os.fork()) == 0:
+        _exit_after(lambda: _run_request(request, fds))
+    # This import follows the fork, because the command may need a process without hora.
     from hora.launch.ranks.process_tree import become_subreaper, descendants, signal_processes
 
     def kill_when_client_exits() -> None:
         client.recv(1)
         signal_processes(descendants(os.getpid()), signal.SIGKILL)
 
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     become_subreaper()
-    fds = socket.recv_fds(client, 1, _MAX_DESCRIPTORS)[1]
-    with client.makefile() as file:
-        request = json.loads(file.readline())
-    if (pid := os.fork()) == 0:
-        _exit_after(lambda: _run_request(request, fds))
     for fd in fds:
         os.close(fd)
     threading.Thread(target=kill_when_client_exits, daemon=True).start()
@@ -303,12 +307,13 @@ def _serve_client(client: socket.socket) -> None:
         client.sendall(b"%d" % code)
 
 
-def _serve(listener: socket.socket) -> None:
-    """Serves each client in a process of its own, until the end of standard input."""
+def _serve(listener: socket.socket, owner: int, modules: Sequence[str]) -> None:
+    """Serves each client in a process of its own, until the pidfd ``owner`` reports an exit."""
     try:
-        _preload()
+        _preload(modules)
+        gc.freeze()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the children
-        while sys.stdin not in select.select([sys.stdin, listener], [], [])[0]:
+        while owner not in select.select([owner, listener], [], [])[0]:
             with listener.accept()[0] as client:
                 if os.fork() == 0:
                     _exit_after(lambda: _serve_client(client))
@@ -318,4 +323,4 @@ def _serve(listener: socket.socket) -> None:
 
 
 if __name__ == "__main__":
-    _serve(socket.socket(fileno=int(sys.argv[1])))
+    _serve(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2]), sys.argv[3:])

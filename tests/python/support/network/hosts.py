@@ -144,6 +144,8 @@ class Hosts(Network):
             f"HostKey {self._folder}/host_key\n"
             f"AuthorizedKeysFile {self._folder}/id.pub\nPidFile none\nUsePAM no\nStrictModes no\n"
             "PermitRootLogin prohibit-password\nPasswordAuthentication no\n"
+            "SetEnv SHLVL=1\n"  # a nested bash does not run the user's .bashrc
+            "KexAlgorithms curve25519-sha256\n"  # the post-quantum default is much slower
         )
         if variables:  # the shell's startup files could override SetEnv
             settings += f'ForceCommand env {variables} sh -c "$SSH_ORIGINAL_COMMAND"\n'

@@ -79,10 +79,12 @@ def _diff_side(block: Block, sign: str) -> Block:
 
 
 # The pages that are written by hand. The blocks of the generated reference are signatures and help.
+# The commands of docs/development build hora or run tests and benchmarks, so no test runs them.
 PAGES = [
     path
     for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-    if not re.match(r"# .*\n\n<!-- Written by tools/write_", path.read_text())
+    if path.parent != ROOT / "docs/development"
+    and not re.match(r"# .*\n\n<!-- Written by tools/write_", path.read_text())
 ]
 ALL = [block for path in PAGES for block in _read(path)]
 _CHANGES = [block for block in ALL if block.language == "diff"]

@@ -128,7 +128,7 @@ def test_public_modules_come_from_the_manual_and_the_package(package):
     modules = {module.path for module in public_api.public_modules(ROOT, package)}
     assert "hora.ray.ray_logger" in modules  # The reference shows one of its functions.
     assert "hora.recovery.transformers" in modules  # The manual imports it.
-    assert "hora.codecs" in modules  # The docstring of hora names it.
+    assert "hora.codecs" in modules  # The first page of the reference lists it.
     assert "hora.tensorflow.keras.elastic" in modules  # A public module exports it.
     assert "hora.config.env_vars" not in modules  # Only a comment of the manual names it.
 

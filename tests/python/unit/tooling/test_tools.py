@@ -315,11 +315,12 @@ def test_broken_links_are_reported(tmp_path: Path) -> None:
 
 def test_every_folder_of_the_core_is_listed(tmp_path: Path) -> None:
     files = {
-        "CONTRIBUTING.md": "csrc/hora/ base\npython/hora/ net\n",
+        "README.md": "[map](docs/architecture.md)\n",
+        "docs/architecture.md": "csrc/hora/ base\npython/hora/ net\n",
         "csrc/hora/base/a.cc": "",
         "csrc/hora/net/a.cc": "",
     }
-    assert tidy(tmp_path, files) == ["CONTRIBUTING.md:1: csrc/hora/net is not listed"]
+    assert tidy(tmp_path, files) == ["docs/architecture.md:1: csrc/hora/net is not listed"]
 
 
 def test_public_headers_include_only_standard_and_public_headers(tmp_path: Path) -> None:
