@@ -144,7 +144,7 @@ class ResourceError(HoraError):
 
 
 class InternalError(HoraError):
-    """An invariant of hora was violated. This is a bug; please report it."""
+    """An invariant of hora was violated. This is a bug in hora."""
 
 
 class DivergenceWarning(RuntimeWarning):

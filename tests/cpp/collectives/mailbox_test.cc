@@ -130,7 +130,8 @@ TEST(Mailbox, TransfersMessagesOfEverySize) {
     mailboxes[1].Receive(0, 5, got, receive.Callback());
     mailboxes.ProgressUntilIdle();
     ASSERT_TRUE(send.is_done && receive.is_done) << count;
-    EXPECT_TRUE(send.status.ok() && receive.status.ok());
+    EXPECT_OK(send.status);
+    EXPECT_OK(receive.status);
     EXPECT_EQ(receive.peer, 0);
     EXPECT_EQ(got, sent);
     EXPECT_EQ(mailboxes[0].pending() + mailboxes[1].pending(), 0u);
@@ -268,7 +269,8 @@ TEST(Mailbox, MessageSentBeforeCloseIsDelivered) {
   mailboxes[1].Receive(0, 1, got, receive.Callback());
   mailboxes[1].Receive(0, 1, nothing, late.Callback());
   mailboxes.ProgressUntilIdle();
-  EXPECT_TRUE(receive.is_done && receive.status.ok());
+  EXPECT_TRUE(receive.is_done);
+  EXPECT_OK(receive.status);
   EXPECT_EQ(got, sent);
   ASSERT_TRUE(late.is_done);
   EXPECT_EQ(late.status.message(),

@@ -38,7 +38,8 @@ class HostMemoryTest : public testing::Test {
 TEST_F(HostMemoryTest, MembersReserveAllPagesAndTheLastReleaseFreesThem) {
   auto first = Open(1, 2), second = Open(1, 2);
   const std::size_t before = AllocatedBytes();
-  ASSERT_TRUE(first->Reserve(0, 2).ok() && second->Reserve(1, 2).ok());
+  ASSERT_OK(first->Reserve(0, 2));
+  ASSERT_OK(second->Reserve(1, 2));
   EXPECT_GE(AllocatedBytes(), before + kOffset + kBytes);
   first->bytes().back() = std::byte{7};
   first.reset();

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -10,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.jobs.fork_server import forked_python
+from support.jobs.launched import job_environment
 from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
@@ -45,7 +45,7 @@ def run(launcher, tmp_path, text, is_forked=False, **environ):
     python, *command = LAUNCHERS[launcher]
     return subprocess.run(
         [forked_python() if is_forked else python, *command, str(tmp_path / "script.py")],
-        env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
+        env=job_environment(environ),
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,

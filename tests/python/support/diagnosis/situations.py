@@ -11,7 +11,6 @@ from __future__ import annotations
 import ast
 import functools
 import re
-import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -27,6 +26,7 @@ from hora.diagnosis.collect import RankReport
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # this file also runs as a script
 
+from support.jobs import launched
 from support.jobs.fork_server import forked_python
 
 PROGRAMS = Path(__file__).with_name("situation_ranks.py")
@@ -262,14 +262,9 @@ def running(
 ) -> Iterator[tuple[int, float]]:
     """Starts a job. Yields the process of a rank, and the delay that the job asks for."""
     options = ["-np", str(ranks), "--replace-gloo", "--no-prefix", "--grace-period=0.2"]
-    argv = [python, "-m", "hora.launch", *options, *map(str, command)]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as launcher:
-        try:
-            assert launcher.stdout is not None
-            *_, delay_s, _, pid = launcher.stdout.readline().split()
-            yield int(pid), float(delay_s)
-        finally:
-            launcher.terminate()
+    with launched.start(*options, *command, python=python, stderr=None) as job:
+        delay_s, _, pid = job.wait_for(1, "query in ")[0].split()
+        yield int(pid), float(delay_s)
 
 
 def job_of(pid: int) -> Job:

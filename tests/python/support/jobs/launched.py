@@ -35,6 +35,14 @@ def environment(**changes: str) -> dict[str, str]:
     return {**kept, "PYTHONPATH": str(PACKAGE_ROOT), **changes}
 
 
+def job_environment(changes: Mapping[str, str | None]) -> dict[str, str]:
+    """Returns the environment of ``start``, which also suits a job under another launcher."""
+    # PACKAGE_ROOT may contain another PyTorch than the one under test.
+    defaults = {"PYTHONPATH": os.environ.get("PYTHONPATH"), "OMP_NUM_THREADS": "1"}
+    variables = {**environment(), **defaults, **changes}
+    return {name: value for name, value in variables.items() if value is not None}
+
+
 def default_signals() -> None:
     """Restores the signals that a background shell ignores for its children."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -130,11 +138,8 @@ def start(
 
     The job inherits no variable of hora or of a launcher. In ``env``, None removes a variable.
     """
-    # PACKAGE_ROOT may contain another PyTorch than the one under test.
-    defaults = {"PYTHONPATH": os.environ.get("PYTHONPATH"), "OMP_NUM_THREADS": "1"}
-    variables = {**environment(), **defaults, **(env or {})}
     options = {
-        "env": {name: value for name, value in variables.items() if value is not None},
+        "env": job_environment(env or {}),
         "stdin": subprocess.DEVNULL,
         "stdout": subprocess.PIPE,
         "stderr": subprocess.PIPE,
