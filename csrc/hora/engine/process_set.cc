@@ -7,10 +7,10 @@
 #include <string>
 #include <utility>
 
+#include "hora/base/batch_scheduling.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/service_thread.h"
-#include "hora/engine/batch_scheduling.h"
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/lanes/validate_submission.h"
 #include "hora/engine/process_set_factory.h"
@@ -317,11 +317,11 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
   };
   const auto should_stop = [&] { return bulk_.waiters().load() != 0; };
   bool runs = false;
+  // Without a spare core, this thread would otherwise preempt the backward pass for each gradient,
+  // and evict its data from the cache. A GPU must not wait for the end of a time slice.
+  BatchSchedulingScope batch(!has_spare_cores_ && transport_ != nullptr);
   while (!stop.stop_requested()) {
-    // Without a spare core, this thread would otherwise preempt the backward pass for each
-    // gradient, and evict its data from the cache. A GPU must not wait for the end of a time slice.
-    const BatchSchedulingScope batch(!has_spare_cores_ && transport_ != nullptr &&
-                                     !HasSelectedGpu(options_));
+    if (batch.is_active() && HasSelectedGpu(options_)) batch.End();
     // Leave the work to a waiting thread if one is polling.
     const TimePoint tick = loop_.next_tick();
     const bool has_collected = runs && transport_ != nullptr;  // during the last batch
