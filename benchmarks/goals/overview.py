@@ -50,7 +50,7 @@ CASES = (
 
 def _steps(tables: Tables) -> dict[Case, Row]:
     """Returns the newest row of each case that has been compared with DDP on Gloo."""
-    rows = sorted(tables.get("step-time", {}).items(), key=lambda item: item[1].run)
+    rows = sorted(tables.get("step-time", {}).items(), key=lambda x: (x[1].date, x[1].origin))
     return {
         case: row
         for case in CASES

@@ -50,6 +50,10 @@ class Row:
         return self.differences.get(name, {}).get(other)
 
     @property
+    def date(self) -> str:
+        return self.run.partition(" ")[0]
+
+    @property
     def origin(self) -> str:
         """The release and the family of the processor, such as "0.5.0 on Intel Xeon"."""
         run = re.sub(r"\((R|TM)\)", "", self.run)

@@ -111,6 +111,11 @@ def efficiencies(seconds: dict[str, float]) -> dict[str, float]:
     }
 
 
+def on_this_processor(case: str) -> str:
+    """Returns the name of a row that CPU time limits, which is saved once per vendor."""
+    return f"{case} ({processor_vendor()})"
+
+
 def record_steps(bench: Bench, case: str, steps: Steps, derived: Samples) -> Figures:
     """Records a row with the further times ``derived``, and returns its step times."""
     seconds = Figures(steps.seconds | derived, PAIRS)
@@ -207,7 +212,7 @@ def scaling_on_switch(bench: Bench) -> None:
 @goal("T2")
 def real_resnet_scaling(bench: Bench) -> None:
     """Scaling efficiency of a real ResNet-18 on two hosts with a link of 1 Gbit/s."""
-    case = f"ResNet-18, 1 Gbit/s ({processor_vendor()})"
+    case = on_this_processor("ResNet-18, 1 Gbit/s")
     with (
         emulated(bench, Setup(hosts=2, mbit=1000)) as network,
         start_jobs(bench, network, [*COMPARED, *BASELINES], divides_cores=True) as started,
@@ -229,8 +234,9 @@ def allreduce_cpu_time(bench: Bench) -> None:
             job.call(scaling_steps.prepare_allreduce, bench.size(ALLREDUCE_BYTES))
         steps = time_steps(bench, started, replace(CPU_BOUND_SCHEDULE, untimed_steps=1))
     cpu_s = Figures(steps.cpu_s, PAIRS)
-    bench.record("allreduce-cpu", format_size(ALLREDUCE_BYTES), cpu_s)
-    bench.record("allreduce-time", format_size(ALLREDUCE_BYTES), Figures(steps.seconds, ()))
+    case = on_this_processor(format_size(ALLREDUCE_BYTES))
+    bench.record("allreduce-cpu", case, cpu_s)
+    bench.record("allreduce-time", case, Figures(steps.seconds, ()))
     check_against_gloo(bench, cpu_s, WITHOUT_TLS, 1.15)
     check_against_gloo(bench, cpu_s, "hora", 2.3)
 
@@ -379,7 +385,7 @@ def compiled_model_scaling(bench: Bench) -> None:
 @goal("T11", FAST_LINK_ROWS)
 def scaling_on_fast_link(bench: Bench) -> None:
     """Real and emulated steps on two hosts with a link of 10 Gbit/s."""
-    rows = {case: workload for case, workload in FAST_LINK_ROWS.items() if bench.selects(case)}
+    rows = {on_this_processor(x): FAST_LINK_ROWS[x] for x in filter(bench.selects, FAST_LINK_ROWS)}
     names = [*COMPARED, REFERENCE_WITHOUT_TLS, *(BASELINES if any(rows.values()) else ())]
     with (
         emulated(bench, Setup(hosts=2, mbit=10_000)) as network,

@@ -155,7 +155,8 @@ def test_readme_and_chart_follow_the_results(step_seconds, tmp_path, own, score,
     assert f"Against DDP on Gloo, hora is {score} in 6 of 6 cases." in pages[report.README]
     assert "Against Horovod, hora is faster in 6 of 6 cases." in pages[report.README]
     assert f"| Real ResNet-18, 2 hosts, 10 Gbit/s | {cell} |" in pages[report.README]
-    assert f"| ResNet-18, 10 Gbit/s | 1,000 ms | {cell} |" in pages[report.PAGE]
+    case = scaling_goals.on_this_processor("ResNet-18, 10 Gbit/s")
+    assert f"| {case} | 1,000 ms | {cell} |" in pages[report.PAGE]
     overview.draw_chart(tables, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text()
     assert f">{own:.2f} s<" in chart and ("ties with hora" in chart) == (own == 1)
