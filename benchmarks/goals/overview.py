@@ -68,14 +68,20 @@ def has_chart(tables: Tables) -> bool:
     return bool(_restart(tables)) or any(case.is_charted for case in _steps(tables))
 
 
-def _score(rows: list[Row], peer: str) -> str:
+def _score(rows: list[Row], peer: str, noun: str) -> str:
     verdicts = ("faster", "tied", "slower")
     counts = Counter(x.verdict(*verdicts) for row in rows if (x := row.difference("hora", peer)))
     if not (clauses := [f"{x} in {counts[x]}" for x in verdicts if counts[x]]):
         return ""
-    clauses[0] += f" of {counts.total()} {'case' if counts.total() == 1 else 'cases'}"
+    clauses[0] += f" of {counts.total()} {noun}{'' if counts.total() == 1 else 's'}"
     listed = " and ".join(filter(None, [", ".join(clauses[:-1]), clauses[-1]]))
     return f"Against {peer}, hora is {listed}."
+
+
+def _scores(steps: dict[Case, Row], kind: str) -> str:
+    """Returns a sentence for each peer about the "real" or the "simulated" cases."""
+    rows = [row for case, row in steps.items() if case.title.lower().startswith(kind)]
+    return " ".join(filter(None, (_score(rows, peer, f"{kind} case") for peer in PEERS)))
 
 
 def _restart_sentence(row: Row) -> str:
@@ -94,7 +100,6 @@ def _restart_sentence(row: Row) -> str:
 def summary(tables: Tables) -> str:
     """Returns the README's conclusion, its chart and its table."""
     steps = _steps(tables)
-    scores = " ".join(filter(None, (_score(list(steps.values()), peer) for peer in PEERS)))
     lines, rows = [], []
     for case, row in steps.items():
         for name in (name for name in case.variants if name in row.values):
@@ -103,7 +108,8 @@ def summary(tables: Tables) -> str:
             rows.append(row)
     description = "The times of training steps and of a restart, with hora and with other libraries"
     paragraphs = [
-        f"**{scores}**" if scores else "",
+        f"**{real}**" if (real := _scores(steps, "real")) else "",
+        _scores(steps, "simulated"),
         table(["hora's training step", *(f"Against {peer}" for peer in PEERS)], lines, rows),
         _restart_sentence(restart) if (restart := _restart(tables)) else "",
         f"![{description}]({CHART.relative_to(ROOT)})" if has_chart(tables) else "",

@@ -152,8 +152,9 @@ def test_readme_and_chart_follow_the_results(step_seconds, tmp_path, own, score,
     goals = {"T1": "ResNet-50, 4", "T2": "", "T9": "", "T11": ""}
     tables = saved(tmp_path, *(Bench().measure(GOALS[x], row) for x, row in goals.items()))
     pages = report.render(tables)
-    assert f"Against DDP on Gloo, hora is {score} in 6 of 6 cases." in pages[report.README]
-    assert "Against Horovod, hora is faster in 6 of 6 cases." in pages[report.README]
+    for cases in ("3 of 3 real cases", "3 of 3 simulated cases"):
+        assert f"Against DDP on Gloo, hora is {score} in {cases}." in pages[report.README]
+        assert f"Against Horovod, hora is faster in {cases}." in pages[report.README]
     assert f"| Real ResNet-18, 2 hosts, 10 Gbit/s | {cell} |" in pages[report.README]
     case = scaling_goals.on_this_processor("ResNet-18, 10 Gbit/s")
     assert f"| {case} | 1,000 ms | {cell} |" in pages[report.PAGE]
@@ -188,9 +189,12 @@ def test_restart_sentence_follows_the_results(monkeypatch, times, sentence, cell
 @pytest.mark.parametrize(
     ("seconds", "score"),
     [
-        ({"T2": 1.2}, "slower in 1 of 1 case"),
-        ({"T2": 1.2, "T11": 0.9}, "faster in 3 of 4 cases and slower in 1"),
-        ({"T2": 1.0, "T9": 0.9, "T11": 1.2}, "faster in 1 of 5 cases, tied in 1 and slower in 3"),
+        ({"T2": 1.2}, "slower in 1 of 1 real case"),
+        ({"T2": 1.2, "T11": 0.9}, "faster in 2 of 3 real cases and slower in 1"),
+        (
+            {"T1": 0.9, "T9": 1.0, "T11": 1.2},
+            "faster in 1 of 3 simulated cases, tied in 1 and slower in 1",
+        ),
     ],
 )
 def test_readme_counts_each_verdict(step_seconds, tmp_path, seconds, score):
@@ -199,7 +203,8 @@ def test_readme_counts_each_verdict(step_seconds, tmp_path, seconds, score):
         step_seconds["hora"] = own
         measured.append(Bench().measure(GOALS[goal], ""))
     summary = overview.summary(saved(tmp_path, *measured))
-    assert summary.startswith(f"**Against DDP on Gloo, hora is {score}.")
+    assert f"Against DDP on Gloo, hora is {score}." in summary
+    assert "simulated" not in summary.split("**")[1]  # the bold sentences
 
 
 def test_readme_shows_no_row_without_an_interval():
