@@ -34,8 +34,6 @@
 #include <thread>
 #include <utility>
 
-#include "hora/base/batch_scheduling.h"
-
 namespace hora {
 
 // Starts a thread that blocks the asynchronous signals, because the application may rely on being
@@ -58,7 +56,6 @@ std::jthread StartServiceThread(const char* name, Body body) {
     ~SignalBlock() { pthread_sigmask(SIG_SETMASK, &before, nullptr); }
     sigset_t before;
   } const block;
-  const BatchSchedulingScope::Suspension suspension;
   std::jthread thread(std::move(body));
   pthread_setname_np(thread.native_handle(), name);
   return thread;

@@ -7,7 +7,6 @@
 #include <string>
 #include <utility>
 
-#include "hora/base/batch_scheduling.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/service_thread.h"
@@ -35,10 +34,6 @@ constexpr BatchingDelay BatchingDelayFor(bool spare_cores, const Transport* tran
 
 // The polling interval for conditions that wake no thread.
 constexpr Duration kPollInterval = std::chrono::milliseconds(10);
-
-bool HasSelectedGpu(const ProcessSetOptions& options) {
-  return options.resources.device != nullptr && options.resources.device->index().has_value();
-}
 
 WaitPolicy PolicyOf(const ProcessSetOptions& options) {
   WaitPolicy policy = WaitPolicy::For(options.resources.ranks_sharing_cores, UsableCores());
@@ -317,11 +312,7 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
   };
   const auto should_stop = [&] { return bulk_.waiters().load() != 0; };
   bool runs = false;
-  // Without a spare core, this thread would otherwise preempt the backward pass for each gradient,
-  // and evict its data from the cache. A GPU must not wait for the end of a time slice.
-  BatchSchedulingScope batch(!has_spare_cores_ && transport_ != nullptr);
   while (!stop.stop_requested()) {
-    if (batch.is_active() && HasSelectedGpu(options_)) batch.End();
     // Leave the work to a waiting thread if one is polling.
     const TimePoint tick = loop_.next_tick();
     const bool has_collected = runs && transport_ != nullptr;  // during the last batch

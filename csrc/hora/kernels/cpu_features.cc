@@ -58,14 +58,6 @@ void SetCpuLevel(CpuLevel level) {
   Active().store(std::min(level, DetectedCpuLevel()), std::memory_order_relaxed);
 }
 
-CpuLevel FullClockCpuLevel() {
-#if defined(__x86_64__)
-  // Skylake, Cascade Lake and Cooper Lake are the processors that have AVX-512 without VBMI.
-  if (!__builtin_cpu_supports("avx512vbmi")) return std::min(ActiveCpuLevel(), CpuLevel::kAvx2);
-#endif
-  return ActiveCpuLevel();
-}
-
 std::string_view ToString(CpuLevel level) {
   switch (level) {
     case CpuLevel::kScalar:

@@ -16,10 +16,6 @@ CpuLevel DetectedCpuLevel();
 CpuLevel ActiveCpuLevel();
 void SetCpuLevel(CpuLevel level);
 
-// Returns the active level, or AVX2 on the processors that lower their clock rate for a while after
-// AVX-512 arithmetic. It is for short kernels that alternate with other work.
-CpuLevel FullClockCpuLevel();
-
 std::string_view ToString(CpuLevel level);  // "scalar", "neon", "avx2", "avx512"
 
 }  // namespace hora

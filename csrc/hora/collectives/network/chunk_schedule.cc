@@ -177,8 +177,7 @@ void ChunkSchedule::Run(const Reduction& reduction) {
       bytes = std::min(bytes, from.size());
     }
     std::byte* const destination = to.data();
-    hora::Reduce(reduction.spec, sources_, {&destination, 1}, bytes / SizeOf(reduction.spec.dtype),
-                 FullClockCpuLevel());
+    hora::Reduce(reduction.spec, sources_, {&destination, 1}, bytes / SizeOf(reduction.spec.dtype));
     offset += bytes;
   }
 }

@@ -6,14 +6,15 @@
 #include <functional>
 
 #include "hora/base/check.h"
+#include "hora/kernels/cpu_features.h"
 #include "hora/kernels/fp_env_guard.h"
 #include "hora/kernels/reduce/dispatch_table.h"
 
 namespace hora {
 namespace {
 
-const ReduceTable& ReduceTableOf(CpuLevel level) {
-  switch (level) {
+const ReduceTable& ActiveTable() {
+  switch (ActiveCpuLevel()) {
 #if defined(__x86_64__)
     case CpuLevel::kAvx512:
       return Avx512ReduceTable();
@@ -72,7 +73,7 @@ void ReduceBytes(std::span<const std::byte* const> sources,
 }  // namespace
 
 void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
-            std::span<std::byte* const> destinations, std::size_t count, CpuLevel level) {
+            std::span<std::byte* const> destinations, std::size_t count) {
   const bool average = spec.op == ReduceOp::kAverage;
   Check(IsReducible(spec.dtype, spec.op), "the reduction operator must support the dtype");
   Check(!sources.empty() && spec.divisor >= 1, "a reduction needs a source and a positive divisor");
@@ -106,7 +107,7 @@ void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
     const IntegerScale scale{spec.prescale, spec.postscale, divisor};
     return ReduceScaledIntegers(dtype, combine, scale, call);
   }
-  const ReduceRow& row = ReduceTableOf(level).by_dtype[static_cast<std::size_t>(dtype)];
+  const ReduceRow& row = ActiveTable().by_dtype[static_cast<std::size_t>(dtype)];
   row.by_combine[static_cast<std::size_t>(combine)](call);
 }
 

@@ -4,7 +4,6 @@
 #include <cstddef>
 #include <span>
 
-#include "hora/kernels/cpu_features.h"
 #include "hora/tensor/dtype.h"
 #include "hora/tensor/reduce_op.h"
 
@@ -35,9 +34,8 @@ struct ReduceSpec {
 
 // Reduces `count` elements of every source and writes the result to every destination. A
 // destination may equal a source, but must not overlap one partially. Any alignment works. Requires
-// IsReducible(dtype, op); Adasum is not supported. The processor must support `level`.
+// IsReducible(dtype, op); Adasum is not supported.
 void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
-            std::span<std::byte* const> destinations, std::size_t count,
-            CpuLevel level = ActiveCpuLevel());
+            std::span<std::byte* const> destinations, std::size_t count);
 
 }  // namespace hora

@@ -14,9 +14,7 @@ namespace {
 
 // These limit one call of Transfer, and thus the time for which other threads wait for the lock.
 constexpr int kMaxTransferRounds = 8;
-// The limit is below one chunk, so that a collective adds each chunk while it is in the cache, and
-// posts its next receives before their messages are read. These would otherwise be copied.
-constexpr std::size_t kMaxTransferBytes = kChunkBytes / 2;
+constexpr std::size_t kMaxTransferBytes = 512u << 10;
 constexpr int kMaxDrainRounds = 4096;  // a peer that has failed may still be sending
 constexpr Duration kMinHeartbeatPeriod = std::chrono::milliseconds(1);
 
