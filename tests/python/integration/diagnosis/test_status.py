@@ -249,10 +249,10 @@ hvd.allreduce_(ones(1), "finished")
 
 
 @contextmanager
-def idle_job():
+def idle_job(wrapper=()):
     """Yields the launcher of two ranks, which exit when its standard input closes."""
     argv = "-np", 2, "--no-prefix", sys.executable, "-c", _IDLE
-    with launched.start(*argv, stdin=subprocess.PIPE, stderr=None) as job:
+    with launched.start(*argv, wrapper=wrapper, stdin=subprocess.PIPE, stderr=None) as job:
         assert job.process.stdout.readline()
         yield job.process
 
@@ -266,14 +266,20 @@ def test_single_host_job_opens_no_tcp_port():
 
 
 def test_one_of_several_jobs_is_selected_by_its_id():
-    with idle_job() as first, idle_job():
-        both = Status(os.getpid())
+    # The jobs need a parent of their own. This process can be the parent of a fork server, and
+    # thus an ancestor of the jobs of other tests.
+    with idle_job(wrapper=["bash", "-c", '"$@" <&0 & "$@"; wait', "bash"]) as shell:
+        assert shell.stdout.readline()  # the second job
+        both = Status(shell.pid)
+        first = psutil.Process(shell.pid).children()[0]
         done = subprocess.run(both.argv, capture_output=True, text=True, check=False)
         job = Status(first.pid).json()["job"]
         assert done.returncode == 2
         assert re.search(f"2 jobs are running.*\n{job} +2 ", done.stderr, re.DOTALL)
         assert len(both.json("--list")["jobs"]) == 2
         assert both.json(job)["job"] == job
+        shell.stdin.close()
+        shell.wait(DEADLINE_S)
 
 
 def test_job_whose_ranks_are_all_stopped_is_shown():
