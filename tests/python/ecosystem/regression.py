@@ -26,8 +26,15 @@ RATE = 0.1
 DEADLINE_S = 300
 _GRACE_PERIOD_S = 10
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
-HORARUN = (sys.executable, "-m", "hora.launch", "-np", "2", sys.executable)
 ALONE = (sys.executable,)  # the script starts the ranks
+
+
+def horarun(*options: str, ranks: int = 2) -> tuple[str, ...]:
+    """Returns a launcher for ``run``, which is a command up to the interpreter of the ranks."""
+    return (sys.executable, "-m", "hora.launch", "-np", str(ranks), *options, sys.executable)
+
+
+HORARUN = horarun()
 
 
 def needs(*packages: str) -> pytest.MarkDecorator:
@@ -101,7 +108,7 @@ def check_ranks(folder: Path) -> None:
 
 def run_cases(name: str, folder: Path) -> None:
     """Runs the tests of a file in this folder on two ranks, with the Horovod alias enabled."""
-    launcher = (*HORARUN[:-1], "--horovod", sys.executable)
+    launcher = horarun("--horovod")
     arguments = [
         "--noconftest",
         "-x",

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
-from regression import HORARUN, needs, run
+from regression import horarun, needs, run
 
 pytestmark = pytest.mark.full
 
@@ -18,9 +17,9 @@ FOLDER = Path(__file__).parent
     "framework", [pytest.param(name, marks=needs(name)) for name in ("jax", "tensorflow", "torch")]
 )
 def test_job_recovers_from_a_rank_that_is_lost_in_a_compiled_function(tmp_path, framework):
-    launcher = (sys.executable, "-m", "hora.launch", "-np=3", "--min-np=2", "--spares=0")
+    launcher = horarun("--min-np=2", "--spares=0", ranks=3)
     program = str(FOLDER / "wrapped_error_program.py")
-    printed = run((*launcher, sys.executable), program, tmp_path, framework)
+    printed = run(launcher, program, tmp_path, framework)
     assert printed.count(f"total {3 * 3 + 3 * 2}\n") == 2, printed
 
 
@@ -31,5 +30,5 @@ def test_job_recovers_from_a_rank_that_is_lost_in_a_compiled_function(tmp_path, 
 )
 def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
-    launcher = (*HORARUN[:-1], "--min-np=2", "--spares=0", sys.executable)
+    launcher = horarun("--min-np=2", "--spares=0")
     run(launcher, str(FOLDER / "keras_warm_up_program.py"), tmp_path)

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from regression import ALONE, EXAMPLES, HORARUN, needs, run, run_cases
+from regression import ALONE, EXAMPLES, HORARUN, horarun, needs, run, run_cases
 from support.network.hosts import network
 
 pytestmark = pytest.mark.full
@@ -153,14 +153,14 @@ def test_api_on_two_ranks_with_keras_2(tmp_path, monkeypatch):
 )
 def test_elastic_fit_matches_an_uninterrupted_run(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
-    run((*HORARUN[:-1], "--min-np", "2", sys.executable), ELASTIC, tmp_path)
+    run(horarun("--min-np", "2"), ELASTIC, tmp_path)
 
 
 @needs("keras", "tensorflow")
 @pytest.mark.timeout(400)
 def test_stages_of_keras_and_tensorflow_states_recover(tmp_path, monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "tensorflow")
-    run((*HORARUN[:-1], "--min-np", "2", sys.executable), STAGES, tmp_path)
+    run(horarun("--min-np", "2"), STAGES, tmp_path)
     assert len(list(tmp_path.glob("killed*"))) == 3
 
 

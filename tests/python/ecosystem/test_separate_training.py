@@ -7,12 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from regression import DEADLINE_S, HORARUN, TORCHRUN, needs, run
+from regression import DEADLINE_S, TORCHRUN, horarun, needs, run
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(DEADLINE_S)]
 
 PROGRAM = str(Path(__file__).with_name("separate_program.py"))
-REPLACING = (*HORARUN[:-1], "--replace-gloo", sys.executable)
+REPLACING = horarun("--replace-gloo")
 WARNING = r"hora: (.*) uses only 1 of the job's 2 ranks, so each rank trains its own model\. (.*)"
 DEVICES = "devices (ranks per host) and num_nodes so that their product is 2"
 
@@ -65,5 +65,5 @@ def test_warning_also_appears_under_torchrun(tmp_path, monkeypatch):
 
 @needs("accelerate")
 def test_job_of_one_rank_gets_no_warning(tmp_path):
-    launcher = (sys.executable, "-m", "hora.launch", "-np", "1", "--replace-gloo", sys.executable)
+    launcher = horarun("--replace-gloo", ranks=1)
     assert "its own model" not in run(launcher, PROGRAM, tmp_path, "accelerate")

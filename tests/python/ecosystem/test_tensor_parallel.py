@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from regression import DEADLINE_S, EXAMPLES, HORARUN, needs, run
+from regression import DEADLINE_S, EXAMPLES, horarun, needs, run
 
 transformers = pytest.importorskip("transformers", minversion="5.27")
 pytestmark = [
@@ -56,7 +56,7 @@ def single_process():
 @pytest.mark.parametrize(("ranks", "heads_per_rank"), [(2, 9), (3, 3)])
 def test_ranks_match_single_process(single_process, tmp_path, ranks, heads_per_rank):
     answer, logits = single_process
-    printed = run((*HORARUN[:-2], str(ranks), sys.executable), __file__, tmp_path)
+    printed = run(horarun(ranks=ranks), __file__, tmp_path)
     assert "Rome" in answer and answer in printed
     for rank in range(ranks):
         saved = torch.load(tmp_path / f"{rank}.pt")

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from regression import HORARUN, needs, run, run_cases
+from regression import HORARUN, horarun, needs, run, run_cases
 
 pytestmark = [pytest.mark.full, needs("tensorflow")]
 
@@ -110,13 +109,7 @@ def test_api_on_two_ranks(tmp_path, monkeypatch, keras):
 @pytest.mark.parametrize("side", ["compute", "training"])
 def test_data_service_delivers_each_element_once(tmp_path, monkeypatch, side):
     command = [
-        sys.executable,
-        "-m",
-        "hora.launch",
-        "--horovod",
-        "-np",
-        "1",
-        sys.executable,
+        *horarun("--horovod", ranks=1),
         "-m",
         "horovod.tensorflow.data.compute_worker",
         "--dispatcher-side",

@@ -12,22 +12,12 @@ import sys
 
 import pytest
 import torch
-from regression import make_data, make_model, needs, run
+from regression import horarun, make_data, make_model, needs, run
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 
 pytestmark = pytest.mark.full
 
-_LAUNCHER = (
-    sys.executable,
-    "-m",
-    "hora.launch",
-    "-np",
-    "1",
-    "--max-restarts",
-    "1",
-    "--spares",
-    "0",
-)
+_OPTIONS = ("--max-restarts", "1", "--spares", "0")
 _STEPS = 10
 
 
@@ -191,7 +181,7 @@ def check_resumption(train, folder, case):
     ],
 )
 def test_a_failure_at_any_step_does_not_change_the_weights(tmp_path, trainer):
-    output = run((*_LAUNCHER, "--commit-steps", "1"), __file__, tmp_path, trainer)
+    output = run(horarun(*_OPTIONS, "--commit-steps", "1", ranks=1), __file__, tmp_path, trainer)
     assert "restarting all ranks" not in output, output
 
 
@@ -230,7 +220,7 @@ def to_pair(samples):
 
 @needs("transformers", "accelerate", "lightning", "deepspeed")
 def test_sharded_trainings_are_rejected(tmp_path):
-    output = run(_LAUNCHER, __file__, tmp_path, "sharded")
+    output = run(horarun(*_OPTIONS, ranks=1), __file__, tmp_path, "sharded")
     assert "restarting all ranks" not in output, output
 
 

@@ -15,6 +15,7 @@ from regression import (
     SAMPLES,
     STEPS,
     check_ranks,
+    horarun,
     keep,
     make_data,
     make_model,
@@ -69,7 +70,7 @@ def test_ranks_match_single_process(tmp_path):
 @pytest.mark.timeout(300)
 def test_restart_example_equals_an_uninterrupted_run(tmp_path):
     pytest.importorskip("sklearn")
-    launcher = (*HORARUN[:-1], "--replace-gloo", "--max-restarts", "1", sys.executable)
+    launcher = horarun("--replace-gloo", "--max-restarts", "1")
     script = str(EXAMPLES / "18_trainer_restarts.py")
     result = r"2 ranks: ([\d.]+) of new digits"
     whole, killed = (run(launcher, script, tmp_path, *x) for x in ([], ["--kill-at", "50"]))
