@@ -32,19 +32,26 @@ class Case:
     """A training step that the README shows."""
 
     prefix: str  # of its name in the table "step-time"; the name of a processor may follow
-    title: str
+    kind: str  # "real" or "simulated"
+    subject: str
     is_charted: bool = False
     variants: tuple[str, ...] = ("hora",)
+
+    @property
+    def title(self) -> str:
+        return f"{self.kind.capitalize()} {self.subject}"
 
 
 _BOTH = ("hora", WITHOUT_TLS)
 CASES = (
-    Case("Simulated ResNet-50, 4 hosts", "Simulated ResNet-50, 4 hosts, 500 Mbit/s", True),
-    Case("Simulated ResNet-50, 2 racks", "Simulated ResNet-50, 2 racks, 133 Mbit/s uplink", True),
-    Case("Simulated ResNet-50, 10 Gbit/s", "Simulated ResNet-50, 2 hosts, 10 Gbit/s"),
-    Case("ResNet-18, 1 Gbit/s", "Real ResNet-18, 2 hosts, 1 Gbit/s"),
-    Case("ResNet-18, 10 Gbit/s", "Real ResNet-18, 2 hosts, 10 Gbit/s", True, _BOTH),
-    Case("Transformer, 10 Gbit/s", "Real transformer, 2 hosts, 10 Gbit/s", False, _BOTH),
+    Case("Simulated ResNet-50, 4 hosts", "simulated", "ResNet-50, 4 hosts, 500 Mbit/s", True),
+    Case(
+        "Simulated ResNet-50, 2 racks", "simulated", "ResNet-50, 2 racks, 133 Mbit/s uplink", True
+    ),
+    Case("Simulated ResNet-50, 10 Gbit/s", "simulated", "ResNet-50, 2 hosts, 10 Gbit/s"),
+    Case("ResNet-18, 1 Gbit/s", "real", "ResNet-18, 2 hosts, 1 Gbit/s"),
+    Case("ResNet-18, 10 Gbit/s", "real", "ResNet-18, 2 hosts, 10 Gbit/s", True, _BOTH),
+    Case("Transformer, 10 Gbit/s", "real", "transformer, 2 hosts, 10 Gbit/s", False, _BOTH),
 )
 
 
@@ -80,7 +87,7 @@ def _score(rows: list[Row], peer: str, noun: str) -> str:
 
 def _scores(steps: dict[Case, Row], kind: str) -> str:
     """Returns a sentence for each peer about the "real" or the "simulated" cases."""
-    rows = [row for case, row in steps.items() if case.title.lower().startswith(kind)]
+    rows = [row for case, row in steps.items() if case.kind == kind]
     return " ".join(filter(None, (_score(rows, peer, f"{kind} case") for peer in PEERS)))
 
 
