@@ -35,10 +35,14 @@ class Difference:
 
     def in_percent_of(self, base: float) -> str:
         """Formats a difference of times, such as "4.0 ± 1.5% shorter" or "tie (+1.0 ± 1.5%)"."""
-        mean = 100 * self.mean / base
-        margin = f"± {100 * self.margin / base:.1f}%"
-        size = f"{abs(mean):.1f} {margin}"
-        return self.verdict(f"{size} shorter", f"tie ({mean:+.1f} {margin})", f"{size} longer")
+        mean, margin = 100 * self.mean / base, 100 * self.margin / base
+        # If both round to the same value, a second digit shows which one is larger.
+        digits = 2 if 0 < round(abs(mean), 1) == round(margin, 1) else 1
+        mean = round(mean, digits) or 0.0  # avoids "-0.0"
+        interval = f"± {margin:.{digits}f}%"
+        size = f"{abs(mean):.{digits}f} {interval}"
+        tie = f"tie ({mean:+.{digits}f} {interval})"
+        return self.verdict(f"{size} shorter", tie, f"{size} longer")
 
 
 Differences = dict[str, dict[str, Difference]]  # [a][b] is the figure of a minus that of b

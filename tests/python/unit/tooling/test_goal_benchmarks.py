@@ -94,6 +94,8 @@ def test_paired_interval_matches_that_of_students_sleep_data():
     assert difference.in_percent_of(10) == "15.8 ± 8.8% shorter"
     assert paired.difference(second, first).in_percent_of(10) == "15.8 ± 8.8% longer"
     assert paired.difference(first, second[::-1]).in_percent_of(10).startswith("tie (-15.8 ± ")
+    assert paired.Difference(1.23, 1.19, 20).in_percent_of(100) == "1.23 ± 1.19% longer"
+    assert paired.Difference(-0.01, 3, 20).in_percent_of(100) == "tie (+0.0 ± 3.0%)"
 
 
 def test_sizes_use_the_unit_that_is_exact():
