@@ -1,6 +1,6 @@
 # `pre-commit install` runs these hooks on the changed files before each commit; `make check lint`
-# runs the same tools on the whole tree. The tools come from the virtual environment (make setup),
-# in the versions that pyproject.toml specifies. shellcheck comes from the system.
+# runs the same tools, except shellcheck, on the whole tree. They come from the virtual environment
+# (make setup), in the versions that pyproject.toml specifies. shellcheck comes from the system.
 repos:
   - repo: local
     hooks:

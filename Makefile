@@ -184,7 +184,7 @@ test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, a
 ci: ## Run .ci/run, the checks that every commit must pass (needs root)
 	.ci/run
 
-ci-full: ## Run ci and every other test (needs root); STAGES="asan-ci fuzz" selects some stages
+ci-full: ## Run ci and all other stages (needs root); STAGES="asan-ci fuzz" selects some stages
 	.ci/run $(or $(STAGES),--full)
 
 ##@ Other releases of PyTorch

@@ -15,6 +15,7 @@ if [ "${1:-}" = --fix ]; then
   ruff check --quiet --fix-only "${paths[@]}"
   ruff format --quiet "${paths[@]}"
   ruff check --quiet "${paths[@]}"
+  echo "format: done"
 else
   ruff check --quiet "${paths[@]}"
   ruff format --quiet --check "${paths[@]}"
@@ -22,5 +23,5 @@ else
   codespell
   mypy --no-error-summary
   mypy --no-error-summary tests/typing/consumer.py
+  echo "lint: clean"
 fi
-echo "lint: clean"
