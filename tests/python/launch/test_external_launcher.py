@@ -87,6 +87,7 @@ def test_tasks_start_through_hora_exec(mpirun_args, flags):
         (["true", ":", "-np", "1", "false"], "':' is used"),
         (["apptainer", "exec", "image", "true"], "apptainer starts them"),
     ],
+    ids=["without hora", "several programs", "container"],
 )
 def test_tasks_start_directly_where_hora_exec_cannot_run(mpirun_args, tmp_path, command, cause):
     (tmp_path / "mpirun").write_text('#!/bin/sh\necho HYDRA\n[ "$1" = --version ]\n')

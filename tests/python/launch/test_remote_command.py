@@ -95,7 +95,7 @@ def test_remote_python_runs_the_script_on_other_hosts(ssh, launch, folder, comma
     ("command", "expected"),
     [
         ("python3.12 -m train", "/remote -m train"),
-        (f"{sys.executable} -c pass", "/remote -c pass"),
+        pytest.param(f"{sys.executable} -c pass", "/remote -c pass", id="this interpreter"),
         ("env A=python B=2 python train.py", "env A=python B=2 /remote train.py"),
         ("/opt/other/bin/python train.py", "/opt/other/bin/python train.py"),
         ("python-config --libs", "python-config --libs"),

@@ -18,7 +18,12 @@ def elf(library: Path, *options: str) -> str:
     return subprocess.check_output(["readelf", "--wide", *options, library], text=True)
 
 
-@pytest.mark.parametrize("library", sorted(CORE.parent.glob("*.so")), ids=lambda one: one.name)
+def library_name(path):
+    """Returns the name without the tag of the Python version, which differs between CI's stages."""
+    return path.name.partition(".")[0]
+
+
+@pytest.mark.parametrize("library", sorted(CORE.parent.glob("*.so")), ids=library_name)
 def test_libraries_have_full_relro_and_no_executable_stack(library):
     found = elf(library, "--segments", "--dynamic")
     assert "GNU_RELRO" in found
@@ -33,7 +38,7 @@ def test_libhora_exports_only_its_own_namespace():
     assert [name for name in defined if not re.match(r"_Z(T.)?NK?4hora", name)] == []
 
 
-@pytest.mark.parametrize("library", [CORE, LIBHORA], ids=lambda one: one.name)
+@pytest.mark.parametrize("library", [CORE, LIBHORA], ids=library_name)
 def test_core_has_stack_protector_and_fortify_source(library):
     symbols = elf(library, "--dyn-syms")
     assert "__stack_chk_fail" in symbols
