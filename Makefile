@@ -153,6 +153,7 @@ test: test-cpp ## Test every component: the basic tier of the C++ and Python tes
 test-extended: test-cpp-extended ## Run the extended tier: more rank counts and backends, and long jobs
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh extended
 
+test-slow: export TEST_DEFER_FULL_GC := 1
 test-slow: $(INSTALL) ## Run the full tier, without other frameworks and GPUs: convergence, launchers, Slurm, Kubernetes
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
 	  -s --slow --tier full tests/python/parallel

@@ -53,6 +53,7 @@ if [ "$pins" != "$(cat "$own/pins.txt" 2>/dev/null)" ]; then
 fi
 
 export OMP_NUM_THREADS=1
+export TEST_DEFER_FULL_GC=1 # see tools/setup_python.sh
 tests=tests/python/ecosystem
 case $suite in
   install) ;;
