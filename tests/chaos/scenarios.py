@@ -25,6 +25,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "python"))
 import hora
 from fault_report import Fault
 from repeated_faults import RepeatedFaults
+from support.jobs.launched import HORARUN
 from support.network.hosts import DROP_PACKETS_TO, Hosts
 from support.network.hosts import unavailable_reason as hosts_skip_reason
 from support.recovery import checksum_job
@@ -73,7 +74,7 @@ def run_job(
 
 
 def horarun(*argv: str) -> list[str]:
-    return [sys.executable, "-m", "hora.launch", *_OPTIONS, *argv]
+    return [*HORARUN, *_OPTIONS, *argv]
 
 
 def longest_pause(output: str, size: int) -> float:

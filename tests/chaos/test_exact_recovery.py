@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -199,7 +198,7 @@ def test_example_ends_with_the_loss_of_an_uninterrupted_run(tmp_path):
     options = ["-np", "2", "--min-np", "2"]
     reference = launched.run_forked(options, [EXAMPLE, "--no-failure"]).output
     # These ranks are not forked, so ``import torch`` has to load hora.
-    command = [sys.executable, "-m", "hora.launch", *options, "--spares", "0", EXAMPLE]
+    command = [*launched.HORARUN, *options, "--spares", "0", EXAMPLE]
     output = run_job(tmp_path, command)
     assert "training from step 30 on 2 ranks" in output
     losses = [float(re.findall(r"final loss (\S+)", text)[0]) for text in (output, reference)]

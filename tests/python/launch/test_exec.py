@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 import pytest
+from support.jobs.launched import HORARUN
 from support.launchers.launcher_variables import check_variables
 
 EXEC = (sys.executable, "-m", "hora.cli", "exec")
@@ -97,7 +98,7 @@ def test_rank_that_has_its_own_host_does_not_wait_for_its_peers():
 
 
 def test_rank_of_horarun_keeps_its_variables():
-    horarun = (sys.executable, "-m", "hora.launch", "-np", "1", "--no-prefix")
+    horarun = (*HORARUN, "-np", "1", "--no-prefix")
     assert "HORA_BOOTSTRAP_FD" in json.loads(run(*horarun, *EXEC, *REPORT).stdout)
     assert "give --horovod to horarun" in run(*horarun, *EXEC, "--horovod", "true").stderr
 

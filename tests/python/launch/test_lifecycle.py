@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -11,7 +12,13 @@ from pathlib import Path
 
 import pytest
 from support.jobs import pidfd
-from support.jobs.launched import DEADLINE_S, environment, launcher_processes, wait_until_gone
+from support.jobs.launched import (
+    DEADLINE_S,
+    HORARUN,
+    environment,
+    launcher_processes,
+    wait_until_gone,
+)
 from support.jobs.waiting import wait_until
 
 # Each rank starts a child and a grandchild, the latter in its own session. All of them print their
@@ -356,7 +363,7 @@ def test_unexecutable_command_exits_with_126(launch, tmp_path):
 
 
 def test_children_that_predate_the_launcher_are_not_killed():
-    script = f"sleep 1000 & echo $!; exec {sys.executable} -m hora.launch -np 1 true"
+    script = f"sleep 1000 & echo $!; exec {shlex.join(HORARUN)} -np 1 true"
     done = subprocess.Popen(["sh", "-c", script], env=environment(), stdout=subprocess.PIPE)
     sleeper = int(done.stdout.readline())
     assert done.wait(DEADLINE_S) == 0

@@ -6,6 +6,7 @@ import os
 import pty
 import re
 import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import pytest
 from hora.launch.output.interrupts import InterruptFilter, Interrupts
 from hora.launch.output.streams import LINE_LIMIT_BYTES, Line, LineSplitter, rank_directory
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
-from support.jobs.launched import DEADLINE_S, environment, wait_until_gone
+from support.jobs.launched import DEADLINE_S, HORARUN, environment, wait_until_gone
 from support.jobs.waiting import wait_until
 
 
@@ -202,7 +203,7 @@ def test_splitter_cuts_an_endless_line():
 
 
 def test_closed_descriptors_do_not_confuse_the_launcher():
-    argv = f"exec {sys.executable} -m hora.launch -np 2 sh -c 'echo $RANK' <&- 2>&-"
+    argv = f"exec {shlex.join(HORARUN)} -np 2 sh -c 'echo $RANK' <&- 2>&-"
     done = subprocess.run(
         ["sh", "-c", argv], env=environment(), capture_output=True, timeout=DEADLINE_S, check=False
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.jobs.fork_server import forked_python
-from support.jobs.launched import job_environment
+from support.jobs.launched import HORARUN, job_environment
 from support.network.hosts import Hosts
 
 pytest.importorskip("torch")
@@ -20,12 +20,10 @@ pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_ver
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 LAUNCHERS = {
     "torchrun": (*TORCHRUN, "--standalone", "--nproc-per-node", "2"),
-    "horarun": (sys.executable, "-m", "hora.launch", "-np", "2", sys.executable),
-    "three ranks": (sys.executable, "-m", "hora.launch", "-np", "3", sys.executable),
-    "short grace period": (
-        sys.executable, "-m", "hora.launch", "-np", "2", "--grace-period=0.5", sys.executable
-    ),
-}  # fmt: skip
+    "horarun": (*HORARUN, "-np", "2", sys.executable),
+    "three ranks": (*HORARUN, "-np", "3", sys.executable),
+    "short grace period": (*HORARUN, "-np", "2", "--grace-period=0.5", sys.executable),
+}
 _PREAMBLE = """
 import os, sys
 import torch

@@ -189,7 +189,7 @@ def library(tmp_path_factory):
 @pytest.mark.parametrize(
     "launcher",
     [
-        (sys.executable, "-m", "hora.launch", "-np", "2"),
+        (*launched.HORARUN, "-np", "2"),
         pytest.param((*_TORCHRUN, "--nproc-per-node", "2"), marks=pytest.mark.extended),
     ],
     ids=["horarun", "torchrun"],

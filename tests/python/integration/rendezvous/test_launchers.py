@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from support.jobs.launched import HORARUN
 from support.launchers import slurm
 from support.launchers.launcher_variables import check_variables, expected_variables
 from support.launchers.mpiruns import AS_ROOT, find_mpirun, need_plugin, network_options, path_to
@@ -25,7 +26,6 @@ pytest.importorskip("torch")
 pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
 
 DEADLINE_S = 100
-HORARUN = (sys.executable, "-m", "hora.launch")
 VARIABLES = (
     *expected_variables(0, ["h1"], horovod=True),
     "HOROVOD_HOSTNAME",

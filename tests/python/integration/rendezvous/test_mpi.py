@@ -112,7 +112,7 @@ def init_errors(
 
 def test_horarun_starts_the_mpirun_that_is_found(family, tmp_path, rank_env):
     path = path_to(family, tmp_path)
-    launcher = [sys.executable, "-m", "hora.launch", "--mpi", "-np", "4"]
+    launcher = [*launched.HORARUN, "--mpi", "-np", "4"]
     extra = ["--mpi-args", " ".join(OPTIONS[family])] if OPTIONS[family] else []
     done = run([*launcher, *extra, "--", *rank_words(tmp_path)], {**rank_env, "PATH": path})
     assert done.returncode == 0, done.stdout + done.stderr

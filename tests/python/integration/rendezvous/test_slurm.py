@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import sys
 from pathlib import Path
 
 import pytest
 from support.jobs.bare import BARE
+from support.jobs.launched import HORARUN
 from support.launchers.pmi_ranks import WITHOUT_HOME, steps
 from support.launchers.ranks import check_ranks, rank_words
 from support.launchers.slurm import Slurm, unavailable_reason
@@ -142,7 +144,7 @@ def test_the_batch_script_of_the_examples(slurm, tmp_path, rank_env):
 
 
 def test_horarun_returns_a_ranks_exit_code(slurm, rank_env):
-    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "-np", "1")
+    launcher = (*HORARUN, "--slurm", "-np", "1")
     code, _, err = slurm.run("salloc", "-n", "1", *launcher, "sh", "-c", "exit 7", env=rank_env)
     assert code == 7, err
 
@@ -167,7 +169,7 @@ _CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
     ids=["a rank", "a node is taken back", "a node is lost"],
 )
 def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
-    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2", "--no-prefix")
+    launcher = (*HORARUN, "--slurm", "--min-np", "2", "--no-prefix")
     argv = checksum_job.program(tmp_path, len(slots), {"0 5": fault})
     code, out, err = slurm.run("salloc", "-N2", "--ntasks-per-node=2", *launcher, *argv)
     assert code == 0, err
@@ -175,7 +177,7 @@ def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
 
 
 def test_nodes_of_a_cancelled_job_are_not_reported_as_lost(slurm):
-    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2")
+    launcher = (*HORARUN, "--slurm", "--min-np", "2")
     script = "if [ $RANK = 0 ]; then sleep 1; scancel $SLURM_JOB_ID; fi; exec sleep 60"
     code, _, err = slurm.run("salloc", "-N2", "--ntasks-per-node=1", *launcher, "sh", "-c", script)
     assert code != 0
@@ -185,7 +187,7 @@ def test_nodes_of_a_cancelled_job_are_not_reported_as_lost(slurm):
 
 @pytest.mark.slow
 def test_all_ranks_restart_after_the_loss_of_a_step(slurm):
-    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--max-restarts", "1")
+    launcher = (*HORARUN, "--slurm", "--max-restarts", "1")
     script = """[ $TORCHELASTIC_RESTART_COUNT = 0 ] || exec echo $SLURM_PROCID
     [ $RANK = 0 ] || kill -9 $PPID; exec sleep 60"""
     code, out, err = slurm.run(
@@ -195,7 +197,7 @@ def test_all_ranks_restart_after_the_loss_of_a_step(slurm):
 
 
 ELASTIC = ("salloc", "--no-kill", "-N2", "--ntasks-per-node=2", "-c2")
-_LAUNCHER = f"{sys.executable} -m hora.launch --slurm --min-np 2 --no-prefix"
+_LAUNCHER = f"{shlex.join(HORARUN)} --slurm --min-np 2 --no-prefix"
 _NUMBERS = "sh -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NTASKS $SLURM_CPUS_PER_TASK'"
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 
 import pytest
+from support.jobs.launched import HORARUN
 from support.jobs.waiting import wait_until
 from support.launchers.slurm import Slurm, unavailable_reason
 
@@ -55,7 +57,7 @@ def slurm(tmp_path_factory, proctrack):
 def submit(slurm, folder, prefix, options, grace_s=25, checkpoint_s="1.5 0"):
     folder.mkdir()
     (folder / "rank.py").write_text(RANK)
-    horarun = f"{sys.executable} -m hora.launch {options} --grace-period {grace_s}"
+    horarun = f"{shlex.join(HORARUN)} {options} --grace-period {grace_s}"
     script = f"{prefix} {horarun} {sys.executable} -S rank.py {checkpoint_s}"
     argv = ("--parsable", "-N2", "-n2", "-plow", "--mem=10", f"--chdir={folder}", "--output=output")
     code, out, err = slurm.run("sbatch", *argv, "--wrap", script)

@@ -22,6 +22,8 @@ from support.jobs.waiting import wait_until
 DEADLINE_S = 20.0  # for one event, or for a job without PyTorch
 JOB_TIMEOUT_S = 60.0
 PACKAGE_ROOT = Path(hora.__file__).parents[1]
+# For a job that another program starts, such as a shell or a scheduler. Otherwise, use `start`.
+HORARUN = (sys.executable, "-m", "hora.launch")
 
 
 def environment(**changes: str) -> dict[str, str]:
@@ -145,7 +147,7 @@ def start(
         "stderr": subprocess.PIPE,
         "bufsize": 0,
     }
-    command = [*wrapper, python, "-m", "hora.launch", *map(str, argv)]
+    command = [*wrapper, python, *HORARUN[1:], *map(str, argv)]
     return Launch(subprocess.Popen(command, **options | popen_options), timeout_s)
 
 

@@ -15,6 +15,7 @@ import pytest
 from hora.errors import HoraError, UsageError
 from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
+from support.jobs import launched
 
 TIMEOUT_S = 5.0
 TORCHRUN = {
@@ -140,8 +141,9 @@ def test_torchrun_ranks_rendezvous(tmp_path, agent_store):
 @needs_torch
 @pytest.mark.parametrize("option", ["--alone", "--group"])
 def test_horarun_ranks_rendezvous(tmp_path, option):
-    done = run_ranks(tmp_path, "hora.launch", "-np", "3", option)
-    assert done.returncode == 0, done.stderr
+    script = tmp_path / "rank.py"
+    script.write_text(RANK_SCRIPT)
+    done = launched.run("-np", 3, script, option, timeout_s=100)
     for rank in range(3):
         assert f'["met", {rank}, "horarun", null]' in done.stdout
 
