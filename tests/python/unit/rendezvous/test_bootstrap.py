@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 import socket
 import subprocess
 import sys
 import time
-from pathlib import Path
 
-import hora
 import pytest
 from hora.errors import HoraError, UsageError
 from hora.membership import detect as detection
@@ -112,27 +109,27 @@ needs_torch = pytest.mark.skipif(
 )
 
 
-def run_ranks(tmp_path: Path, *launcher: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    script = tmp_path / "rank.py"
-    script.write_text(RANK_SCRIPT)
-    root = str(Path(hora.__file__).parents[1])
-    return subprocess.run(
-        [sys.executable, "-m", *launcher[:-1], str(script), *launcher[-1:]],
-        env={**os.environ, "PYTHONPATH": root, "OMP_NUM_THREADS": "1", **variables},
+@pytest.fixture
+def script(tmp_path):
+    path = tmp_path / "rank.py"
+    path.write_text(RANK_SCRIPT)
+    return path
+
+
+@needs_torch
+@pytest.mark.parametrize("agent_store", ["True", pytest.param("False", marks=pytest.mark.extended)])
+def test_torchrun_ranks_rendezvous(script, agent_store):
+    # Without the agent's store, rank 0 hosts one.
+    switch = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(agent_store == "False"))}
+    launcher = ("torch.distributed.run", "--standalone", "--nproc-per-node=3")
+    done = subprocess.run(
+        [sys.executable, "-m", *launcher, script, "--group"],
+        env=launched.job_environment(switch),
         capture_output=True,
         text=True,
         timeout=100,
         check=False,
     )
-
-
-@needs_torch
-@pytest.mark.parametrize("agent_store", ["True", pytest.param("False", marks=pytest.mark.extended)])
-def test_torchrun_ranks_rendezvous(tmp_path, agent_store):
-    # Without the agent's store, rank 0 hosts one.
-    switch = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(agent_store == "False"))}
-    launcher = ("torch.distributed.run", "--standalone", "--nproc-per-node=3", "--group")
-    done = run_ranks(tmp_path, *launcher, **switch)
     assert done.returncode == 0, done.stderr
     for rank in range(3):
         assert f'["met", {rank}, "torchrun", "{agent_store}"]' in done.stdout
@@ -140,9 +137,7 @@ def test_torchrun_ranks_rendezvous(tmp_path, agent_store):
 
 @needs_torch
 @pytest.mark.parametrize("option", ["--alone", "--group"])
-def test_horarun_ranks_rendezvous(tmp_path, option):
-    script = tmp_path / "rank.py"
-    script.write_text(RANK_SCRIPT)
+def test_horarun_ranks_rendezvous(script, option):
     done = launched.run("-np", 3, script, option, timeout_s=100)
     for rank in range(3):
         assert f'["met", {rank}, "horarun", null]' in done.stdout
