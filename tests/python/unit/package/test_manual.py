@@ -16,13 +16,14 @@ LANGUAGES = {"python", "console", "diff", "ini", "yaml", "text", "cpp", "cmake"}
 COMMANDS = ("$ ", "horarun ", "hora ", "python ", "pip ", "make ", "import ", "torchrun ")
 
 
-@pytest.mark.parametrize("block", manual.ALL, ids=str)
-def test_block(block):
-    assert block.language in LANGUAGES, "use a fenced block with a language, such as ```python"
-    if block.language == "console":
-        assert all(line.startswith("$ ") for line in block.text.splitlines() if line)
-    if block.language == "text":
-        assert not block.text.startswith(COMMANDS), "commands in a text block are not tested"
+def test_every_block_can_be_tested():
+    for block in manual.ALL:
+        assert block.language in LANGUAGES, f"{block}: declare a language, such as ```python"
+        if block.language == "console":
+            lines = filter(None, block.text.splitlines())
+            assert all(line.startswith("$ ") for line in lines), f"{block}: a line lacks '$ '"
+        if block.language == "text":
+            assert not block.text.startswith(COMMANDS), f"{block}: put commands in a console block"
 
 
 def test_examples_page_links_every_example():
