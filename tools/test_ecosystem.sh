@@ -17,8 +17,8 @@ if [ "$suite" != all ]; then # omit the unused packages that are slow to install
   pins=$(grep -vE '^(deepspeed|jax|kernels|kube|libclang|pandas|pyarrow|torchao)' <<<"$pins")
 fi
 
-# COMMAND ARGUMENT...: runs a command of pip on the named packages only.
-pip() { "$own/bin/python" -m pip --disable-pip-version-check "$@" --quiet --no-deps --use-pep517; }
+# ARGUMENT...: installs only the named packages. uv's cache shares them between the environments.
+install() { "$python" -m uv pip install --quiet --no-deps --python "$own/bin/python" "$@"; }
 
 # The timeout allows for the first import of a framework, which compiles its modules.
 run_tests() { "$own/bin/python" -m pytest -p no:cacheprovider -v --durations=0 --timeout 300 "$@"; }
@@ -42,13 +42,7 @@ if [ "$pins" != "$(cat "$own/pins.txt" 2>/dev/null)" ]; then
   # addsitedir also reads the .pth file of `make develop`.
   echo "import site; site.addsitedir('$("$python" -c "$packages")')" \
     >"$("$own/bin/python" -c "$packages")/hora.pth"
-  # PySpark has no wheel, and building one takes as long as installing the other packages.
-  pip wheel --wheel-dir "$own/wheels" --requirement <(grep ^pyspark <<<"$pins") &
-  build_pid=$!
-  pip install --no-compile --requirement <(grep -v ^pyspark <<<"$pins")
-  wait "$build_pid"
-  pip install --no-compile "$own"/wheels/*.whl
-  rm -r "$own/wheels"
+  install --requirement - <<<"$pins"
   echo "$pins" >"$own/pins.txt"
 fi
 
@@ -73,7 +67,7 @@ case $suite in
   oldest)
     oldest=$(realpath "$own")/oldest/site-packages # hora recognizes libraries by this folder name
     rm -rf "$oldest"
-    pip install --no-compile --target "$oldest" --requirement tools/pins_ecosystem_oldest.txt
+    install --target "$oldest" --requirement tools/pins_ecosystem_oldest.txt
     # The pytest plugin of the newer huggingface-hub is not in the older one. Without USE_TF=0,
     # Transformers 4 would import TensorFlow.
     PYTHONPATH=$oldest USE_TF=0 run_tests -p no:huggingface_hub "$tests/test_trainer_restarts.py" \
