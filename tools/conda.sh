@@ -9,3 +9,13 @@ if ! conda=$(type -P micromamba || type -P mamba || type -P conda); then
 fi
 # The command that creates an environment. Append the folder and the packages.
 conda_create=("$conda" create --quiet --yes --override-channels --channel conda-forge --prefix)
+
+# CHECKOUT: selects the compiler of its build/release, if that exists. Each Python has its own name
+# for the default compiler, and ccache shares no objects between two names.
+use_compiler_of() {
+  local cache=$1/build/release/CMakeCache.txt
+  if [ -f "$cache" ]; then
+    CXX=$(sed -n 's/^CMAKE_CXX_COMPILER:[A-Z]*=//p' "$cache")
+    export CXX
+  fi
+}

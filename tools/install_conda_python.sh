@@ -18,4 +18,5 @@ fi
 uv pip install --quiet --python "$folder/venv/bin/python" \
   --requirement tools/torch_releases/newest/requirements.txt
 tools/setup_python.sh test "$folder/venv"
+use_compiler_of .
 BUILD_FOLDER=build/conda-core tools/install.sh "$folder/venv/bin/python" "$@" HORA_BUILD_TESTS=OFF

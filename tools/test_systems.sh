@@ -124,6 +124,7 @@ system_wheel() {
 system_newest-python() {
   enter_clone "$folder/hora"
   activate_conda "python=$NEWEST_PYTHON"
+  use_compiler_of "$checkout"
   make run
   cat build/release.log
   make test
