@@ -137,6 +137,16 @@ def test_failed_stage_fails_the_run(stage):
     assert f"{stage} (failed)" in run(".ci/run", FAILING=stage, code=1)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="the kernel has no autogroup")
+def test_only_background_stages_run_in_a_session_of_low_priority():
+    Path("bin/make").write_text('#!/bin/sh\ncat /proc/self/autogroup >"$1.priority"\n')
+    own_priority = Path("/proc/self/autogroup").read_text()
+    run(".ci/run")
+    assert Path("docs.priority").read_text().endswith(" nice 19\n")
+    assert Path("test.priority").read_text() == own_priority
+
+
 def test_unknown_stage_is_rejected_before_any_stage_runs():
     assert "unknown stage 'asna'" in run(".ci/run", "fuzz", "asna", code=2)
     assert not Path("targets").exists()
