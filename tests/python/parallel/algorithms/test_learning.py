@@ -48,6 +48,14 @@ class Networks(nn.Module):
             for layer, bound in zip(layers, bounds, strict=True)
         )
 
+    @torch.no_grad()
+    def use_he_initialization(self):
+        """Converts the initial values, which are those of ``nn.Linear``, to He initialization."""
+        for weight in self.weights.parameters():
+            weight.mul_(math.sqrt(6))
+        for bias in self.biases:
+            bias.zero_()
+
     def forward(self, pixels):
         for layer, bias in zip(self.weights, self.biases, strict=True):
             weight = layer[0] if len(layer) == 1 else torch.stack(list(layer))
@@ -75,10 +83,14 @@ def adam(parameters):
     return torch.optim.Adam(parameters, lr=3e-3)
 
 
-def accuracy(hvd, algorithm=None, codec=None, make_optimizer=with_momentum, slowdown=1):
+def accuracy(
+    hvd, algorithm=None, codec=None, make_optimizer=with_momentum, slowdown=1, he_init=False
+):
     """Returns the test accuracy in percent, averaged over the seeds."""
     pixels, labels = digits()
     model = Networks(separate=isinstance(algorithm, hvd.PowerSGD))
+    if he_init:
+        model.use_he_initialization()
     # A single group makes the quantization the same in every run.
     options = {"compression": codec, "groups": 1} if codec else {"algorithm": algorithm}
     optimizer = hvd.DistributedOptimizer(
@@ -123,11 +135,24 @@ def test_accuracy_is_close_to_allreduce(hvd):
         hvd.BF16(**always): 0.3,
         hvd.Int8(**always): 0.3,
         hvd.Int4(**always): 0.3,
-        hvd.TopK(share=0.01, **always): 0.7,
         hvd.OneBit(**always): 2.5,
     }
     for codec, max_drop in codecs.items():
         assert accuracy(hvd, codec=codec) >= baseline - max_drop, codec
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_top_k_is_close_to_allreduce_only_with_error_feedback(hvd):
+    """With the smaller initial weights of ``nn.Linear``, top-k loses 0.3 to 1.5 points.
+
+    That result depends on the processor's rounding, so this test uses He initialization.
+    """
+    baseline = accuracy(hvd, hvd.AllReduce(), he_init=True)
+    assert baseline >= 96.0
+    top_k = functools.partial(hvd.TopK, share=0.01, inside_hosts=True, min_numel=1)
+    assert accuracy(hvd, codec=top_k(), he_init=True) >= baseline - 0.7
+    assert accuracy(hvd, codec=top_k(feedback=False), he_init=True) < baseline - 0.7
 
 
 @pytest.mark.slow
