@@ -83,7 +83,7 @@ def test_over_two_hosts(tmp_path):
     assert report["parts"]["a dying rank"]["state"] == "passed"
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=int)
 def test_an_interrupt_leaves_no_process(signum):
     argv = [*TEST[:-1], "1000"]
     test = subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)

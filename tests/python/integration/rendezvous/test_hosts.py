@@ -172,7 +172,7 @@ def test_failed_remote_rank_ends_the_job(two, start, tmp_path):
     assert_nothing_left(two)
 
 
-@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM], ids=int)
 def test_killing_the_launcher_ends_all_processes(two, start, tmp_path, signum):
     job = start("-H", "h1:1,h2:2", "--grace-period", "0.3", *python(PAUSE, str(tmp_path)))
     wait_for_ranks(tmp_path, 3)
