@@ -56,6 +56,7 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setenv("VENV", sys.prefix)
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/python"))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.delenv("SYSTEMS", raising=False)  # make test-systems also runs these tests
     subprocess.run(["git", "init", "--quiet"], check=True)
     subprocess.run(["git", "add", "conftest.py"], check=True)
 
@@ -150,3 +151,8 @@ def test_only_background_stages_run_in_a_session_of_low_priority():
 def test_unknown_stage_is_rejected_before_any_stage_runs():
     assert "unknown stage 'asna'" in run(".ci/run", "fuzz", "asna", code=2)
     assert not Path("targets").exists()
+
+
+def test_selection_of_systems_does_not_count_as_the_whole_stage():
+    assert "make test-systems" in run(".ci/run", "test-systems", SYSTEMS="uv", code=2)
+    assert not Path("build/test-records/test-systems/passed").exists()
