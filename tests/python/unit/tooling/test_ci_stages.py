@@ -133,7 +133,9 @@ def test_separate_stages_must_all_pass_on_the_current_sources():
     assert run(".ci/run", check, code=1).count("on other sources") == len(stages)
 
 
-@pytest.mark.parametrize("stage", ["test", "docs"], ids=["foreground", "background"])
+@pytest.mark.parametrize(
+    "stage", ["test", "docs", "check-sources"], ids=["foreground", "background", "later background"]
+)
 def test_failed_stage_fails_the_run(stage):
     assert f"{stage} (failed)" in run(".ci/run", FAILING=stage, code=1)
 
