@@ -139,7 +139,10 @@ def _job_size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int |
         raise UsageError(f"-np {size} with --nproc-per-node {per_node} on one host: give one")
     if slots is not None and size > slots:
         source = "--hosts" if args.hosts else "the allocation" if args.slurm else "--hostfile"
-        raise UsageError(f"-np {size}, but {source} has only {slots} slots")
+        noun = "slot" if slots == 1 else "slots"
+        raise UsageError(
+            f"-np {size}, but {source} has only {slots} {noun}. Lower -np, or add slots"
+        )
     return size
 
 

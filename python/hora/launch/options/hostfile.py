@@ -115,8 +115,9 @@ def parse_host(
     number = str(slots) if number is None else number
     is_number = number.isascii() and number.isdigit() and len(number) < 9
     if not name or not is_number or not min_slots <= int(number) <= _MAX_SLOTS:
+        hint = f"; a host has {min_slots} to {_MAX_SLOTS} slots" if name and is_number else ""
         raise UsageError(
-            f"{location}: {text!r} is not a host with its number of slots, as in host:4"
+            f"{location}: {text!r} is not a host with its number of slots, as in host:4{hint}"
         )
     if not _NAME.fullmatch(name):
         hint = "; a comment must begin with #" if " " in name else ""
