@@ -36,6 +36,10 @@ BACKWARD_PASS_REMEDY = (
     "hvd.join(). To skip a step with a NaN loss, call backward() on all ranks, and then decide by "
     "the gradient norm, which is the same on all of them."
 )
+NEW_RANK_REMEDY = (
+    "A new rank runs the collectives before hvd.elastic.run, and the other ranks run those of the "
+    "reset callbacks. Make the same calls in both places, or move them into the training function."
+)
 _REMEDIES = {
     NEW_GROUP: NEW_GROUP_REMEDY,
     DATA_LOADER: "Check its dataset and the workers of its loader.",

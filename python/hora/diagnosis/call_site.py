@@ -27,6 +27,7 @@ _OPTIMIZER_READ = re.compile(
     re.MULTILINE,
 )
 _PASS_MATCHING = re.compile(r"/hora/torch/optimizer/backward/rounds\.py")
+_ADMISSION = re.compile(r'/hora/elastic/retry_loop\.py", line \d+ in _admit_new_ranks')
 # The calls that users know by name. The patterns match "file:function".
 _KNOWN_CALLS = {
     DATA_LOADER: re.compile(r"/torch/utils/data/dataloader\.py:"),
@@ -122,6 +123,11 @@ def reads_through_optimizer(stack: str) -> bool:
 def matches_backward_passes(stack: str) -> bool:
     """Returns whether the stack is in a reduction of ``wrap_optimizer``, after a pass or later."""
     return _PASS_MATCHING.search(stack) is not None
+
+
+def admits_new_ranks(stack: str) -> bool:
+    """Returns whether the stack is that of a survivor which matches the setup code of new ranks."""
+    return _ADMISSION.search(stack) is not None
 
 
 def is_in_ddp_forward(stack: str) -> bool:

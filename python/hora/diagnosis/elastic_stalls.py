@@ -47,15 +47,5 @@ class ElasticStalls:
             "at the start of the callback."
         )
 
-    def describe_deadlock(self) -> str:
-        """Returns the usual cause of a deadlock at this point, or "" if there is none."""
-        if not self.is_admitting:
-            return ""
-        return (
-            "A new rank runs the collectives before hvd.elastic.run, and the other ranks run those "
-            "of the reset callbacks. Make the same calls in both places, or move them into the "
-            "training function."
-        )
-
 
 elastic_stalls = ElasticStalls()

@@ -96,7 +96,7 @@ def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> s
     elif explanation:
         message = explanation.after(message)
         cause = explanation.cause
-    advice = elastic_stalls.describe_deadlock() if is_fault else elastic_stalls.adapt_advice(advice)
+    advice = "" if is_fault else elastic_stalls.adapt_advice(advice)
     token = secrets.token_hex(8)
     if arbiter and arbiter(f"warned: {cause}", token, _WARNING_TTL_S) not in (token, None):
         return ""

@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from hora._internal.message_text import ranks_text
-from hora.diagnosis.advice import advise
-from hora.diagnosis.call_site import CallSite, call_site
+from hora.diagnosis.advice import NEW_RANK_REMEDY, advise
+from hora.diagnosis.call_site import CallSite, admits_new_ranks, call_site
 from hora.diagnosis.collect import ABSENCES, RankReport
 from hora.diagnosis.waits import Operation, Wait, find_waits
 
@@ -254,6 +254,8 @@ class WaitGraph:
         advice = (self._advice(rank, is_cycle=True) for rank in cycle[:_MAX_STEPS])
         default = "Issue the operations in the same order on every rank."
         text += f" {next(filter(None, advice), default)}"
+        if any(admits_new_ranks(self._reports[rank].stack) for rank in deadlock or cycle):
+            text += f" {NEW_RANK_REMEDY}"
         return Hang((), text, [], deadlock, f"cycle of {ranks}", bool(deadlock))
 
     def _end_at_root(self, last: int) -> Hang:

@@ -205,23 +205,27 @@ class _Call:
             self._hooks._on_exit()
 
     def _meet_ranks(self, is_new_group: bool) -> Replay | None:
-        """Matches the setup code of new processes, and waits until they make this call too."""
+        """Waits until all ranks make this call."""
         elastic_stalls.is_admitting = is_new_group
         self._has_reset_first = False
+        replay = self._admit_new_ranks() if is_new_group else stages.catch_up(None)
+        elastic_stalls.is_admitting = False
+        if detect.is_elastic() and (is_new_group or not stages.is_nested):
+            detect.session.send_to_launcher(RanksArrived())
+        return replay
+
+    def _admit_new_ranks(self) -> Replay | None:
+        """Matches the setup code of new processes. ``diagnosis.call_site`` looks for this name."""
         setup = None
-        if is_new_group and attempts.has_contexts:  # a new process runs its setup code alone
+        if attempts.has_contexts:  # a new process runs its setup code alone
             _add_missing(_Call._first_sets)
-        elif is_new_group:
+        else:
             _add_missing(_Call._early_sets)
             setup = Setup(
                 self._is_restored, lambda: _add_next(_Call._first_sets), self._reset_first
             )
         replay = stages.catch_up(setup)
-        if is_new_group:
-            _add_missing(_Call._first_sets)
-        elastic_stalls.is_admitting = False
-        if detect.is_elastic() and (is_new_group or not stages.is_nested):
-            detect.session.send_to_launcher(RanksArrived())
+        _add_missing(_Call._first_sets)
         return replay
 
     def _is_restored(self) -> bool:

@@ -18,7 +18,7 @@ WARM_UP = Path(__file__).with_name("warm_up_rank.py")
 SLOW_SETUP = Path(__file__).with_name("slow_setup_rank.py")
 OTHER_SETUP = Path(__file__).with_name("other_setup_rank.py")
 WRAPPED = Path(__file__).with_name("wrapped_rank.py")
-TIMEOUT_S = 120
+TIMEOUT_S = 90  # below the timeout of pytest, which would discard the output of the job
 
 
 @pytest.mark.cpu_bound
@@ -98,15 +98,18 @@ def test_new_rank_may_call_wrap_optimizer_outside_the_elastic_functions(tmp_path
 
 
 @contextmanager
-def job_that_prints(text: str, folder: Path, point: str) -> Iterator[subprocess.Popen[bytes]]:
+def job_that_prints(text: str, folder: Path, *args: str) -> Iterator[subprocess.Popen[bytes]]:
     """Yields a job of slow_setup_rank.py once ``folder / "output"`` contains ``text``."""
     options = ["-np=2", "--min-np=2", "--spares=0", "--stall-warning=3"]
-    script = [sys.executable, str(SLOW_SETUP), str(folder), point]
+    script = [sys.executable, str(SLOW_SETUP), str(folder), *args]
     with (folder / "output").open("w") as output:
         job = launched.start(*options, *script, stdout=None, stderr=output)
     with job:
-        wait_until(lambda: text in (folder / "output").read_text(), repr(text), TIMEOUT_S)
-        yield job.process
+        try:
+            wait_until(lambda: text in (folder / "output").read_text(), repr(text), TIMEOUT_S)
+            yield job.process
+        finally:
+            print((folder / "output").read_text())  # pytest shows it after a failure
 
 
 @pytest.mark.parametrize(
@@ -127,6 +130,11 @@ def test_survivor_says_what_it_waits_for_and_announces_no_abort(tmp_path, point,
     assert point != "setup" or "call hvd.barrier() before the wait" in after_kill
 
 
-def test_deadlock_with_a_new_rank_names_the_reset_callbacks(tmp_path):
-    with job_that_prints("those of the reset callbacks", tmp_path, "deadlock"):
-        assert "'warm-up'" in (tmp_path / "output").read_text()
+@pytest.mark.parametrize("warning_rank", ["0", "1"], ids=["survivor warns", "new rank warns"])
+@pytest.mark.parametrize("point", ["deadlock in setup", "deadlock in callback"])
+def test_deadlock_with_a_new_rank_names_the_reset_callbacks(tmp_path, point, warning_rank):
+    with job_that_prints("This is a deadlock", tmp_path, point, warning_rank):
+        pass
+    warning = (tmp_path / "output").read_text().partition(f"[rank {warning_rank}] warning")[2]
+    assert "'warm-up'" in warning
+    assert warning.count("those of the reset callbacks") == 1
