@@ -251,11 +251,13 @@ class WaitGraph:
             text = f"This is a deadlock: {ranks} wait for each other."
         else:
             text = f"{ranks.capitalize()} appear to wait for each other."
-        advice = (self._advice(rank, is_cycle=True) for rank in cycle[:_MAX_STEPS])
-        default = "Issue the operations in the same order on every rank."
-        text += f" {next(filter(None, advice), default)}"
-        if any(admits_new_ranks(self._reports[rank].stack) for rank in deadlock or cycle):
+        is_survivor = [admits_new_ranks(self._reports[rank].stack) for rank in deadlock or cycle]
+        if any(is_survivor) and not all(is_survivor):
             text += f" {NEW_RANK_REMEDY}"
+        else:
+            advice = (self._advice(rank, is_cycle=True) for rank in cycle[:_MAX_STEPS])
+            default = "Issue the operations in the same order on every rank."
+            text += f" {next(filter(None, advice), default)}"
         return Hang((), text, [], deadlock, f"cycle of {ranks}", bool(deadlock))
 
     def _end_at_root(self, last: int) -> Hang:

@@ -220,3 +220,14 @@ def test_deadlocks_agree_with_a_transitive_closure() -> None:
 
 def test_stack_in_the_reducer_of_keras_counts_as_a_gradient_reduction() -> None:
     assert reduces_gradients(f'  File "{gradients.__file__}", line 8 in reduce\n')
+
+
+@pytest.mark.parametrize(
+    ("survivors", "has_new_rank"),
+    [((), False), ((0, 2), True), ((1,), True), ((0, 1, 2), False)],
+)
+def test_advice_about_a_new_rank_needs_one_in_a_deadlock_with_a_survivor(survivors, has_new_rank):
+    stack = '  File "/site-packages/hora/elastic/retry_loop.py", line 8 in _admit_new_ranks\n'
+    reports = [replace(each, stack=stack if each.rank in survivors else "") for each in cycle()]
+    assert ("A new rank runs" in text_of(reports)) == has_new_rank
+    assert ("in the same order" in text_of(reports)) != has_new_rank
