@@ -126,6 +126,7 @@ system_newest-python() {
   activate_conda "python=$NEWEST_PYTHON"
   use_compiler_of "$checkout"
   make run
+  .venv/bin/python --version | grep -F "Python $NEWEST_PYTHON."
   cat build/release.log
   make test
   test_installation "torch_operators plugin_cuda" .venv/bin/python
@@ -161,7 +162,8 @@ if [ -z "${SYSTEMS_FOLDER:-}" ]; then trap 'rm -rf --one-file-system "$systems"'
 mkdir -p "$systems" build/systems
 chmod a+x "$systems"
 # No system may see the developer's environment.
-unset VIRTUAL_ENV CONDA_PREFIX PYTHONPATH PYTHONDONTWRITEBYTECODE MAKEFLAGS VENV HORA_SETUP_ALL
+unset VIRTUAL_ENV CONDA_PREFIX PYTHONPATH PYTHONDONTWRITEBYTECODE
+unset MAKEFLAGS PYTHON TORCH VENV HORA_SETUP_ALL
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 status=0
 for system; do run_system "$system"; done
