@@ -14,7 +14,8 @@ python=$1/bin/python own=$1/ecosystem suite=$2
 pins=$(cat tools/pins_ecosystem.txt)
 if [ "$suite" != all ]; then # omit the unused packages that are slow to install or import
   own=$1/ecosystem-small
-  pins=$(grep -vE '^(deepspeed|jax|kernels|kube|libclang|pandas|pyarrow|torchao)' <<<"$pins")
+  pins=$(grep -vE '^(datasets|deepspeed|dill|jax|kernels|kube|libclang|multiprocess|pandas|pyarrow|torchao|xxhash)' \
+    <<<"$pins")
 fi
 
 # ARGUMENT...: installs only the named packages. uv's cache shares them between the environments.

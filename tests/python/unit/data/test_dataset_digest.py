@@ -1,0 +1,102 @@
+"""The digest of a dataset differs for different samples, and only for them."""
+
+from __future__ import annotations
+
+import random
+
+import numpy
+import pytest
+import torch
+from hora.data.dataset_digest import dataset_digest
+from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
+
+pytestmark = [pytest.mark.torch_version, pytest.mark.torch_api]
+
+
+class Wrapper(Dataset):
+    def __init__(self, inner, length=100):
+        self.inner, self.length = inner, length
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        raise AssertionError("the digest must not load a sample")
+
+
+def order(seed):
+    return torch.randperm(120, generator=torch.Generator().manual_seed(seed))[:100]
+
+
+def features(*shape):
+    return torch.randn(120, *shape, generator=torch.Generator().manual_seed(0))
+
+
+def with_missing_column(rows):
+    return rows.index_fill(1, torch.tensor(0), torch.nan)
+
+
+SPLITS = {
+    "length": lambda seed: range(100 + seed),
+    "Subset": lambda seed: Subset(Wrapper(None), order(seed)),
+    "integers": lambda seed: TensorDataset(order(seed)),
+    "floats": lambda seed: TensorDataset(features(40)[order(seed)]),
+    "missing values": lambda seed: TensorDataset(with_missing_column(features(4))[order(seed)]),
+    "images": lambda seed: TensorDataset(features(3, 8, 8)[order(seed)].bfloat16()),
+    "one-hot": lambda seed: TensorDataset(torch.eye(10)[order(seed) % 10]),
+    "scale": lambda seed: TensorDataset(features(4) * (1 + seed)),
+    "labels": lambda seed: TensorDataset(features(4)[:100], order(seed) > 60),
+    "wrapper": lambda seed: Wrapper(TensorDataset(order(seed))),
+    "Subset of tensors": lambda seed: Subset(TensorDataset(order(seed)), range(50)),
+    "ConcatDataset": lambda seed: ConcatDataset([range(5), TensorDataset(order(seed))]),
+}
+
+
+@pytest.mark.parametrize("make", SPLITS.values(), ids=SPLITS)
+def test_digest_depends_on_the_split(make):
+    assert dataset_digest(make(0)) == dataset_digest(make(0)) != dataset_digest(make(1))
+
+
+def test_digest_ignores_rounding_and_memory_layout():
+    rows = features(30) + 5
+    exact = ((rows.double() - rows.double().mean(0)) / rows.double().std(0)).float()
+    rounded = (rows - rows.mean(0)) / rows.std(0)
+    assert not torch.equal(exact, rounded)
+    column_major = rounded.T.contiguous().T
+    assert dataset_digest(TensorDataset(exact)) == dataset_digest(TensorDataset(column_major))
+
+
+def test_digest_ignores_the_cache_of_a_wrapper():
+    caches = None, TensorDataset(order(0)[:10]), TensorDataset(order(1)[:10])
+    assert len({dataset_digest(Wrapper(cache)) for cache in caches}) == 1
+
+
+def test_digest_accepts_unusual_datasets():
+    cyclic = Wrapper(None)
+    cyclic.inner = cyclic
+    tensors = [
+        torch.ones(0, 3),
+        torch.ones(3, 0),
+        torch.eye(3).to_sparse(),
+        torch.ones(3, device="meta"),
+        torch.ones(3, dtype=torch.cfloat),
+        torch.full((3,), torch.inf),
+        torch.ones(3, requires_grad=True),
+    ]
+    for dataset in Dataset(), cyclic, Subset({"a": 1}, ["a"]), *map(TensorDataset, tensors):
+        assert dataset_digest(dataset) == dataset_digest(dataset)
+
+
+def test_digest_of_a_huge_dataset_reads_few_values():
+    huge = TensorDataset(torch.ones(()).expand(10**9, 1000, 1000))
+    assert dataset_digest(ConcatDataset([Subset(huge, range(10**9)), huge]))
+
+
+def test_digest_draws_no_random_numbers():
+    def states():
+        return torch.get_rng_state().tolist(), random.getstate(), str(numpy.random.get_state())
+
+    before = states()
+    for make in SPLITS.values():
+        dataset_digest(make(0))
+    assert states() == before
