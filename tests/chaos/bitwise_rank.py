@@ -22,8 +22,7 @@ samples = torch.randn(64, 8)
 model = torch.nn.Sequential(
     torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Dropout(0.2), torch.nn.Linear(16, 3)
 )
-names = model.named_parameters()
-optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model.parameters()), names)
+optimizer = hvd.wrap_optimizer(torch.optim.Adam(model.parameters()), model)
 sampler = hvd.elastic.ElasticSampler(samples, seed=2)
 state = hvd.elastic.TorchState(model, optimizer, sampler=sampler, epoch=0, step=0)
 committed: list[float] = []

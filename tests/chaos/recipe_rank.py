@@ -152,7 +152,7 @@ def wrap_model(model: nn.Sequential, algorithm: str, scaler: Any) -> nn.Module:
 
 
 def optimizer_options(algorithm: str) -> dict[str, Any]:
-    """Returns the arguments of ``DistributedOptimizer``."""
+    """Returns the options of ``DistributedOptimizer`` or ``wrap_optimizer``."""
 
     def outer(parameters: Any) -> torch.optim.Optimizer:
         return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True)
@@ -204,7 +204,10 @@ def make_state(recipe: Recipe, dataset: Any, *, is_on_disk: bool) -> tuple[Any, 
     if not uses_c10d:
         options = optimizer_options(recipe.algorithm)
         options["backward_passes_per_step"] = recipe.accumulation
-        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+        if recipe.uses_wrap_optimizer:
+            optimizer = hvd.wrap_optimizer(optimizer, model, **options)
+        else:
+            optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
     network[4].requires_grad_(not recipe.frozen)
     if recipe.scheduler == "step":
         parts["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)

@@ -17,6 +17,8 @@ ALGORITHMS = (
     "local_sgd", "local_sgd_outer", "local_sgd_overlap", "gossip", "gossip_overlap",
     "parameter_server", "fsdp", *DDP_VARIANTS, "sharded_update",
 )  # fmt: skip
+# The algorithms that wrap_optimizer accepts.
+WRAPPABLE = ("allreduce", "fp16", "int8", "topk", "bucket_view", "sharded_update")
 LOADERS = (
     "sampler", "persistent", "stateful", "stateful_workers", "stateful_persistent",
     "stateful_shuffle", "stateful_stream", "stateful_elastic",
@@ -46,6 +48,7 @@ class Recipe(NamedTuple):
     stages: str = ""  # one call per epoch: "consecutive" on one state, or "folds" with a state each
     average: str = ""  # an object that refers to parameters, as "attributes" or in its "state_dict"
     set_epoch: str = "end"  # of an epoch, or "start"
+    uses_wrap_optimizer: bool = False  # instead of DistributedOptimizer
 
 
 class Kill(NamedTuple):
@@ -81,6 +84,7 @@ def random_recipe(seed: int) -> Recipe:
         stages=rng.choice(["", "consecutive", "folds"]),
         average=rng.choice(["", "attributes", "state_dict"]),
         set_epoch=rng.choice(["start", "end"]),
+        uses_wrap_optimizer=algorithm in WRAPPABLE and seed // len(ALGORITHMS) % 2 == 0,
     )
     if algorithm in ("adasum", "parameter_server"):  # a server adds gradients in order of arrival
         recipe = recipe._replace(size=2)

@@ -64,7 +64,7 @@ def test_loss_scale_of_an_interrupted_step_is_not_applied_again(checker):
 
 @pytest.mark.parametrize("loader", ["stateful_stream", "stateful_persistent"])
 def test_second_failure_before_the_next_commit_does_not_change_the_result(checker, loader):
-    recipe = Recipe(dropout=True, loader=loader)
+    recipe = Recipe(dropout=True, loader=loader, uses_wrap_optimizer=loader == "stateful_stream")
     checker.check(recipe, [Kill(0, "step 5", 0), Kill(0, "step 5", 1)])
 
 
@@ -80,7 +80,7 @@ def test_each_stage_has_the_result_of_an_uninterrupted_run(
     checker, algorithm, stages, phase, victims
 ):
     recipe = Recipe(algorithm, dropout=True, batch_norm=True, evaluation=True, stages=stages)
-    recipe = recipe._replace(average="attributes", set_epoch="start")
+    recipe = recipe._replace(average="attributes", set_epoch="start", uses_wrap_optimizer=True)
     checker.check(recipe, [Kill(0, phase, 0, victims)])
 
 

@@ -40,7 +40,13 @@ rank, size, model = hvd.rank(), hvd.size(), layer
 optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 {STEP}
 """
-HORA = HOROVOD.replace("horovod.torch", "hora.torch")
+HORA = f"""{LAYER}
+import hora.torch as hvd
+hvd.init()
+rank, size, model = hvd.rank(), hvd.size(), layer
+optimizer = hvd.wrap_optimizer(optimizer, model)
+{STEP}
+"""
 
 
 def readme_commands():

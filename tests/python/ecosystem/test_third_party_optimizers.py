@@ -1,6 +1,8 @@
 """ShardedUpdate against one process, with all optimizers of pytorch-optimizer and one of torchao.
 
-One job of two ranks trains with all optimizers, and the tests check its results.
+One job of two ranks trains with all optimizers, and the tests check its results. Each optimizer
+trains once with ``wrap_optimizer``, and once with ``DistributedOptimizer`` and the declaration
+``independent_parameters=True``.
 """
 
 from __future__ import annotations
@@ -102,9 +104,10 @@ def train(kind: type, options: dict[str, Any] | None) -> torch.Tensor:
     model = nn.Sequential(nn.Linear(8, width), nn.Linear(width, width), nn.Linear(width, 8))
     initial = nn.utils.parameters_to_vector(model.parameters()).detach()
     optimizer = make_optimizer(kind, model)
-    if options is not None:
-        algorithm = hvd.ShardedUpdate()
-        optimizer = hvd.DistributedOptimizer(optimizer, algorithm=algorithm, **options)
+    if options:
+        optimizer = hvd.DistributedOptimizer(optimizer, algorithm=hvd.ShardedUpdate(), **options)
+    elif options is not None:
+        optimizer = hvd.wrap_optimizer(optimizer, model, algorithm=hvd.ShardedUpdate())
     if hasattr(optimizer, "train"):
         optimizer.train()
     for batches in torch.randn(STEPS, hvd.size(), 4, 8):

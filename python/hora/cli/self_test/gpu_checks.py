@@ -77,7 +77,7 @@ def _train(
     model = copy.deepcopy(initial).to(inputs.device)
     optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     if is_distributed:
-        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters("mixed_precision"))
+        optimizer = hvd.wrap_optimizer(optimizer, model)
     scaler = torch.amp.GradScaler("cuda", init_scale=_LOSS_SCALE)
     for batches in inputs:
         batch = batches[hvd.rank()] if is_distributed else batches.flatten(0, 1)
@@ -139,9 +139,7 @@ def training_steps(device: torch.device) -> dict[str, Callable[[], None]]:
 
     model = _new_model().to(device)
     ddp = nn.parallel.DistributedDataParallel(copy.deepcopy(model))
-    wrapped = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.0), model.named_parameters("timed")
-    )
+    wrapped = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.0), model)
     return {
         "hora": partial(step, model, wrapped),
         "ddp": partial(step, ddp, torch.optim.SGD(ddp.parameters(), lr=0.0)),

@@ -171,10 +171,8 @@ def check_optimizer(device: torch.device) -> None:
     counts = CheckCounts("optimizer")
     torch.manual_seed(rank)
     model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 8)).to(device)
-    hvd.broadcast_parameters(model, root_rank=0)
-    optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model.named_parameters()
-    )
+    sgd = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    optimizer = hvd.wrap_optimizer(sgd, model)
     losses = []
     for _ in range(_STEPS):
         inputs = torch.randn(16, 32).to(device)

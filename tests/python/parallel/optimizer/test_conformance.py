@@ -1,4 +1,4 @@
-"""The contract of ``DistributedOptimizer``, for every strategy and codec.
+"""The contract of ``DistributedOptimizer`` and ``wrap_optimizer``, for every strategy and codec.
 
 To test a new algorithm, add it to ``CASES``. The reference is a plain optimizer in one process.
 """
@@ -36,6 +36,13 @@ class Case(NamedTuple):
     synchronize: str  # "averages", "raises" or "warns"
     is_exact: bool = False  # equals plain averaging
     is_deterministic: bool = True
+    uses_wrap_optimizer: bool = False
+
+    def distribute(self, optimizer, model, **options):
+        options = self.options() | options
+        if self.uses_wrap_optimizer:
+            return hvd.wrap_optimizer(optimizer, model, **options)
+        return hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
 
 
 def compressed(compression):
@@ -93,12 +100,28 @@ CASES = {
     ),
     "servers, stale": local(partial(hvd.ParameterServer, staleness=2), is_deterministic=False),
 }
+# wrap_optimizer accepts every option that averages the gradients, except PowerSGD.
+CASES |= {
+    "wrap_optimizer" if name == "AllReduce" else f"wrap_optimizer, {name}": case._replace(
+        uses_wrap_optimizer=True
+    )
+    for name, case in CASES.items()
+    if case.synchronize == "averages" and not name.startswith("PowerSGD")
+}
+
+
+def tier_marks(name):
+    """`make test` omits the variants, whose names contain a comma. `make ci` omits some of them."""
+    call, _, variant = name.partition(", ")
+    if call == "wrap_optimizer" and variant not in ("", "overlap", "ShardedUpdate", "Int8"):
+        return [pytest.mark.full]
+    return [pytest.mark.extended] if variant else []
 
 
 def cases(condition=lambda name, case: True):
-    """Parametrizes a test. `make test` omits the variants, whose names contain a comma."""
+    """Parametrizes a test."""
     selected = [
-        pytest.param(case, id=name, marks=[pytest.mark.extended] if "," in name else [])
+        pytest.param(case, id=name, marks=tier_marks(name))
         for name, case in CASES.items()
         if condition(name, case)
     ]
@@ -120,9 +143,7 @@ class Training:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.2, momentum=momentum)
         self.ranks = range(hvd.size())
         if case is not None:
-            named = self.model.named_parameters()
-            options = case.options() | options
-            self.optimizer = hvd.DistributedOptimizer(self.optimizer, named, **options)
+            self.optimizer = case.distribute(self.optimizer, self.model, **options)
             self.ranks = [hvd.rank()]
         self.steps = 0
 
@@ -389,7 +410,7 @@ def test_half_precision_and_complex_parameters_converge(case, dtype):
 @pytest.mark.parametrize("shape", [(80_000,), (400, 200)], ids=str)
 def test_float16_gradients_whose_sum_overflows_are_applied(case, shape):
     weight = nn.Parameter(torch.zeros(shape, dtype=torch.float16))
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.25), **case.options())
+    optimizer = case.distribute(torch.optim.SGD([weight], lr=0.25), nn.ParameterList([weight]))
     for _ in range(2):
         optimizer.zero_grad()
         weight.float().sum().backward()
@@ -401,8 +422,7 @@ def test_float16_gradients_whose_sum_overflows_are_applied(case, shape):
 @cases()
 def test_sparse_gradients_converge(case):
     table = nn.Embedding.from_pretrained(torch.zeros(SHAPE), freeze=False, sparse=True)
-    sgd = torch.optim.SGD(table.parameters(), lr=0.4)
-    optimizer = hvd.DistributedOptimizer(sgd, table.named_parameters(), **case.options())
+    optimizer = case.distribute(torch.optim.SGD(table.parameters(), lr=0.4), table)
     for step in range(30):
         optimizer.zero_grad()
         rows = torch.tensor([1, 2, 3 + (step + hvd.rank()) % 2])
