@@ -2,11 +2,35 @@
 
 from __future__ import annotations
 
+import warnings
+
+import pytest
 import torch
-from support.training import wrapped_loops
+from hora.torch.loader.draw_check import DrawCheck
+from support.training import converted_script, wrapped_loops
 from support.training.training_loops import COUNT
 
 
 def test_random_loops_equal_one_process(hvd):
     with torch.device("cuda"):
         wrapped_loops.check_seeds(COUNT // 40)
+
+
+@pytest.mark.depends_on_size
+def test_converted_script_reaches_the_weights_of_the_original(hvd):
+    expected = converted_script.train(False, "cuda")
+    assert converted_script.train(True, "cuda") == pytest.approx(expected, abs=1e-7)
+
+
+def test_wrapped_loader_gathers_rows_and_warns_about_equal_dropout_on_gpus(hvd, monkeypatch):
+    monkeypatch.setattr(DrawCheck, "_has_warned", False)
+    torch.manual_seed(0)
+    loader = hvd.wrap_loader(torch.utils.data.DataLoader(range(16), 3))
+    rows = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for batch in loader:
+            torch.rand(4, device="cuda")
+            rows += loader.gather(batch.cuda()).tolist()
+    assert rows == list(range(16))
+    assert len(caught) == (hvd.rank() == 0 and hvd.size() > 1)

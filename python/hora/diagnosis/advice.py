@@ -11,7 +11,9 @@ from hora.diagnosis.call_site import (
     matches_backward_passes,
     program_frames,
     reads_through_optimizer,
+    reads_wrapped_loader,
     reduces_gradients,
+    script_line,
 )
 from hora.diagnosis.collect import RankReport
 from hora.diagnosis.control_flow import exception_handler, has_left_loop, skipped_condition
@@ -36,6 +38,11 @@ BACKWARD_PASS_REMEDY = (
     "hvd.join(). To skip a step with a NaN loss, call backward() on all ranks, and then decide by "
     "the gradient norm, which is the same on all of them."
 )
+LOADER_PASS_REMEDY = (
+    "All ranks must start each pass of a wrapped loader, even for next(iter(loader)), and leave it "
+    "after the same batch. To read on one rank alone, use the loader that you passed to "
+    "wrap_loader."
+)
 NEW_RANK_REMEDY = (
     "A new rank runs the collectives before hvd.elastic.run, and the other ranks run those of the "
     "reset callbacks. Make the same calls in both places, or move them into the training function."
@@ -48,6 +55,8 @@ _REMEDIES = {
 
 def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cycle: bool) -> str:
     """Returns why ``late`` has not made the call that ``waiter`` waits in, or "" if unknown."""
+    if advice := _unmatched_loader_pass(waiter, late, is_cycle):
+        return advice
     advice = _find_cause(waiter, operation, late, is_cycle)
     # Without a cycle, the late rank may be about to read as well.
     is_read = reads_through_optimizer(waiter.stack) and (is_cycle or not advice)
@@ -58,6 +67,17 @@ def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cyc
         return f"{advice} {BACKWARD_PASS_REMEDY}".lstrip()
     is_forward = is_in_ddp_forward(waiter.stack) and not reduces_gradients(late.stack)
     return f"{advice} {DDP_FORWARD_REMEDY}".lstrip() if is_forward and is_cycle else advice
+
+
+def _unmatched_loader_pass(waiter: RankReport, late: RankReport, is_cycle: bool) -> str:
+    """Without a cycle, a late rank that is loading data is only slow."""
+    ranks = [waiter, late] if is_cycle else [waiter] * (known_call(late.stack) != DATA_LOADER)
+    readers = [
+        f"Rank {each.rank} reads a wrapped loader in {script_line(each.stack)}."
+        for each in ranks
+        if reads_wrapped_loader(each.stack)
+    ]
+    return " ".join([*readers, LOADER_PASS_REMEDY]) if readers else ""
 
 
 def _find_cause(waiter: RankReport, operation: Operation, late: RankReport, is_cycle: bool) -> str:

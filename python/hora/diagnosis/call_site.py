@@ -27,6 +27,7 @@ _OPTIMIZER_READ = re.compile(
     re.MULTILINE,
 )
 _PASS_MATCHING = re.compile(r"/hora/torch/optimizer/backward/rounds\.py")
+_WRAPPED_LOADER = re.compile(r"/hora/torch/loader/(?:batch_stream|draw_check)\.py")
 _ADMISSION = re.compile(r'/hora/elastic/retry_loop\.py", line \d+ in _admit_new_ranks')
 # The calls that users know by name. The patterns match "file:function".
 _KNOWN_CALLS = {
@@ -123,6 +124,18 @@ def reads_through_optimizer(stack: str) -> bool:
 def matches_backward_passes(stack: str) -> bool:
     """Returns whether the stack is in a reduction of ``wrap_optimizer``, after a pass or later."""
     return _PASS_MATCHING.search(stack) is not None
+
+
+def reads_wrapped_loader(stack: str) -> bool:
+    """Returns whether the stack waits for a message of a wrapped loader."""
+    return _WRAPPED_LOADER.search(stack) is not None
+
+
+def script_line(stack: str) -> str:
+    """Returns the innermost frame of the user's code, or else that of a trainer."""
+    frames = program_frames(stack)
+    own = [frame for frame in frames if not is_library(frame.file)] or frames
+    return str(own[-1]) if own else "an unknown line"
 
 
 def admits_new_ranks(stack: str) -> bool:

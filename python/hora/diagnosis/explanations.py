@@ -21,6 +21,7 @@ from hora._internal.stack_trace import frames_of_main_thread, frames_of_thread
 from hora.diagnosis.advice import (
     BACKWARD_PASS_REMEDY,
     DDP_FORWARD_REMEDY,
+    LOADER_PASS_REMEDY,
     OPTIMIZER_READ_REMEDY,
     uneven_batches,
 )
@@ -28,6 +29,7 @@ from hora.diagnosis.call_site import (
     is_in_ddp_forward,
     matches_backward_passes,
     reads_through_optimizer,
+    reads_wrapped_loader,
     reduces_gradients,
     waits_for_gradients,
 )
@@ -111,6 +113,8 @@ def explain_failure(message: str, is_mismatch: bool, is_torch: bool) -> str:
     if is_mismatch and not is_torch:  # the ranks have submitted the same name
         return message
     stack = frames_of_thread(threading.get_ident()) + frames_of_main_thread()
+    if reads_wrapped_loader(stack):
+        return f"{message.removesuffix('.')}. {LOADER_PASS_REMEDY}"
     is_forward = is_in_ddp_forward(stack)
     if not (is_forward or reduces_gradients(stack) or waits_for_gradients.get()):
         return message

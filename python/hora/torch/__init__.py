@@ -6,8 +6,8 @@ ranks, and ``wrap_optimizer`` averages gradients while the backward pass is stil
     import hora.torch as hvd
 
     hvd.init()
-    loader = hvd.DistributedDataLoader(dataset, batch_size=64 // hvd.size())
     optimizer = hvd.wrap_optimizer(optimizer, model)
+    loader = hvd.wrap_loader(loader, optimizer)
 
 Start it with ``horarun -np 4 python train.py``.
 """
@@ -121,6 +121,7 @@ if TYPE_CHECKING:
     from hora.torch.algorithms.parameter_server import ParameterServer
     from hora.torch.algorithms.power_sgd import PowerSGD
     from hora.torch.algorithms.sharded.sharded_update import ShardedUpdate
+    from hora.torch.loader.wrapped_loader import WrappedLoader, wrap_loader
     from hora.torch.objects import allgather_object, broadcast_object, metric_average
     from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
     from hora.torch.optimizer.learning_rate import scale_lr, warmup
@@ -183,6 +184,7 @@ __all__ = [
     "TopK",
     "UsageError",
     "WaitTimeoutError",
+    "WrappedLoader",
     "add_process_set",
     "allgather",
     "allgather_async",
@@ -253,6 +255,7 @@ __all__ = [
     "symmetric_empty",
     "synchronize",
     "warmup",
+    "wrap_loader",
     "wrap_optimizer",
 ]
 
@@ -270,6 +273,7 @@ _MODULES = {
     "hora.torch.algorithms.parameter_server": ("ParameterServer",),
     "hora.torch.algorithms.power_sgd": ("PowerSGD",),
     "hora.torch.algorithms.sharded.sharded_update": ("ShardedUpdate",),
+    "hora.torch.loader.wrapped_loader": ("WrappedLoader", "wrap_loader"),
     "hora.torch.objects": ("allgather_object", "broadcast_object", "metric_average"),
     "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),
     "hora.torch.optimizer.learning_rate": ("scale_lr", "warmup"),

@@ -68,7 +68,8 @@ class TorchState(ObjectState):
     ``horarun --min-np``, the commits of the state that is training survive the process's death.
 
     Training starts from the state of rank 0, except that each rank keeps its own generators and its
-    own iterables with a ``state_dict``, such as data loaders. See also ``keep_per_rank``.
+    own iterables with a ``state_dict``, such as data loaders, unless they are hora's. See also
+    ``keep_per_rank``.
 
     Raises:
         UsageError: A value could not be restored. ``commit`` raises it for later values.

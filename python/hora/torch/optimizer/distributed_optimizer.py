@@ -176,6 +176,8 @@ class DistributedOptimizer(WrappedOptimizer):
     _replica_check: ReplicaCheck | None  # set by the verification
     _joins: JoinWatcher
     _follows_join: bool  # a commit has seen a join that _catch_up has not handled yet
+    _script_weight: float | None = None  # from set_weight
+    _part_size: int | None = None  # from wrap_loader, while the ranks' parts differ
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,
@@ -368,7 +370,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.assign_names()
         self._reducer.feedback.load_state_dict(residuals)
         if weight is not None:
-            self.set_weight(weight)
+            self._strategy.set_weight(weight)
 
     @property
     def _parameter_names(self) -> dict[torch.Tensor, str]:
@@ -784,10 +786,23 @@ class DistributedOptimizer(WrappedOptimizer):
         overlap on CPUs, and raises ``UsageError`` on GPUs. If a weight is negative or not finite,
         or all weights are 0, ``step()`` raises ``UsageError`` on all ranks.
 
+        The weight replaces those of ``wrap_loader``, except that a rank which only repeats a sample
+        keeps the weight 0.
+
         Args:
             weight: The number of samples or tokens behind this rank's gradient; 0 if it has none.
         """
-        self._strategy.set_weight(weight)
+        self._strategy.set_weight(0 if self._part_size == 0 else weight)
+        self._script_weight = float(weight)
+
+    def _set_part_size(self, size: int | None) -> None:
+        """Sets this rank's number of samples in a wrapped loader's batch; None for equal parts."""
+        self._part_size = size
+        weight = size if size == 0 or self._script_weight is None else self._script_weight
+        if weight is None:
+            self._reducer.set_weight(None)
+        else:
+            self._strategy.set_weight(weight)
 
     def flush(self) -> None:
         """Makes the parameters identical on all ranks, if the strategy lets them differ.

@@ -40,6 +40,10 @@ from hora.torch.elastic.state.positions import PositionEntry, StatefulLoaderEntr
 from hora.torch.elastic.state.random_state import get_random_state, make_seed_undo, set_random_state
 from hora.torch.elastic.state.recovery_warnings import find_causes
 from hora.torch.elastic.state.value_encoding import ValueEncoding
+from hora.torch.elastic.state.wrapped_loader_entry import (
+    WrappedLoaderEntry,
+    global_generator_entries,
+)
 from hora.torch.elastic.storage.replication import digest_of
 
 EXTRA = "_extra"  # the extra values of each entry, by name
@@ -52,8 +56,8 @@ Positions = Mapping[str, tuple[Any, Any, Any]]  # by name: object, encoded state
 # The first class that accepts an object saves it.
 _ENTRY_TYPES: tuple[type[Entry], ...] = (
     ModuleEntry, DistributedOptimizerEntry, OptimizerEntry, SchedulerEntry, ScalerEntry,
-    SamplerEntry, ShardsEntry, GeneratorEntry, ParameterEntry, StatefulLoaderEntry, PositionEntry,
-    Entry,
+    SamplerEntry, ShardsEntry, GeneratorEntry, ParameterEntry, WrappedLoaderEntry,
+    StatefulLoaderEntry, PositionEntry, Entry,
 )  # fmt: skip
 
 
@@ -117,8 +121,9 @@ class Contents:
 
     def positions(self) -> list[PerRankEntry]:
         """Returns the entries of generators and data positions, in the same order on all ranks."""
-        found = [entry for entry in self.entries() if isinstance(entry, PerRankEntry)]
-        return sorted(found, key=lambda entry: entry.name)
+        entries = self.entries()
+        found = [entry for entry in entries if isinstance(entry, PerRankEntry)]
+        return sorted(found + global_generator_entries(entries), key=lambda entry: entry.name)
 
     def digest_positions(self) -> dict[str, str]:
         """Returns a digest of each entry of ``positions`` by name."""

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 
 from hora.torch.elastic.state.outdated_iterators import record_iterator
 from hora.torch.elastic.state.random_state import preserving_random_state
+from hora.torch.loader.wrapped_loader import WrappedLoader
 
 
 class _Pass(NamedTuple):
@@ -34,7 +35,8 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     """Records a pass, and returns the context in which its iterator is constructed.
 
     A loader with persistent workers draws a seed only in the first pass of its process, which can
-    be any epoch. That draw is therefore always undone.
+    be any epoch. That draw is therefore always undone, except in a wrapped loader, whose state
+    records whether it has drawn the seed.
     """
     record_iterator(iterator)
     batches = loader.batch_sampler
@@ -45,7 +47,7 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     _passes[iterator] = _Pass(sources, has_workers, weakref.ref(loader), is_stateful)
     if loader.num_workers:
         _loaders[id(loader)] = loader
-    if loader.persistent_workers or any(resumed):
+    if (loader.persistent_workers or any(resumed)) and not isinstance(loader, WrappedLoader):
         return preserving_random_state(loader.generator)
     return contextlib.nullcontext()
 

@@ -201,7 +201,7 @@ class GradientReducer:
 
         ``sparse_dim`` is the sparse dimension count of its gradients; 0 means dense or unknown.
         """
-        may_be_direct = self.weight is None and self._is_plain and not race_check.ENABLED
+        may_be_direct = self._is_plain and not race_check.ENABLED
         self._tracked.add(name, parameter, sparse_dim, may_be_direct)
 
     def replace(self, index: int, parameter: torch.Tensor) -> None:
@@ -304,15 +304,14 @@ class GradientReducer:
 
     @weight.setter
     def weight(self, weight: float | None) -> None:
-        if self._reductions.weight is None and weight is not None:
-            self._tracked.disable_direct_path(self._tracked.states)
+        self._tracked.set_weighted(weight is not None)
         self._reductions.weight = weight
 
-    def set_weight(self, weight: float) -> None:
+    def set_weight(self, weight: float | None) -> None:
         """Sets ``weight``. An invalid value raises on all ranks during the next average."""
         if not self._encoding.is_average:
             raise UsageError("set_weight() requires op=Average")
-        weight = float(weight)
+        weight = None if weight is None else float(weight)
         if weight != self.weight:
             self._reject_change_in_flight("set_weight()")
             self._reductions.abandon()

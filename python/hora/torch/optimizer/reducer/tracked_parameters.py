@@ -59,7 +59,6 @@ class TrackedParameters:
         settings: ``configure`` applies changes to them.
         groups: The groups that the script or a strategy has declared.
         buckets: The groups of the other GPU parameters, on which the ranks have agreed.
-        are_direct: Whether the sender may submit every gradient without Python.
         without_view: The parameters whose gradient view is not allocated yet.
     """
 
@@ -80,7 +79,8 @@ class TrackedParameters:
         self.states: list[ParameterState] = []
         self.groups: list[GradientGroup] = []
         self.buckets: list[GradientGroup] = []
-        self.are_direct = True
+        self._may_all_be_direct = True
+        self._is_weighted = False  # Python multiplies each gradient by the weight
         self.hooks: dict[int, RemovableHandle] = {}  # by parameter index
         self.without_view: list[ParameterState] = []
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
@@ -102,6 +102,11 @@ class TrackedParameters:
         self.instances.add(self)
 
     @property
+    def are_direct(self) -> bool:
+        """Whether the sender may submit every gradient without Python."""
+        return self._may_all_be_direct and not self._is_weighted
+
+    @property
     def has_in_place_hook(self) -> bool:
         """Whether any hook starts a reduction in place."""
         return any(state.overlap == _core.Overlap.IN_PLACE for state in self.states)
@@ -118,7 +123,7 @@ class TrackedParameters:
         is_direct = may_be_direct and encoding.is_plain
         state = ParameterState(len(self.states), name, parameter, sparse_dim, encoding, is_direct)
         self.states.append(state)
-        self.are_direct &= is_direct
+        self._may_all_be_direct &= is_direct
         self._register_parameter(state)
         self._without_hook.append(state)
         if self.settings.has_views and sparse_dim == 0:
@@ -179,12 +184,19 @@ class TrackedParameters:
         """Tells the sender the names of these gradients, and how to send them."""
         for state in states:
             state.overlap = self._overlap.overlap_of(state)
-            self.sender.set_route(state.index, self.key(state.name), state.is_direct, state.overlap)
+            is_direct = state.is_direct and not self._is_weighted
+            self.sender.set_route(state.index, self.key(state.name), is_direct, state.overlap)
+
+    def set_weighted(self, is_weighted: bool) -> None:
+        """Routes all gradients through Python while the rank has a weight."""
+        if is_weighted != self._is_weighted:
+            self._is_weighted = is_weighted
+            self.update_routes(self.states)
 
     def disable_direct_path(self, states: Sequence[ParameterState]) -> None:
         """Routes these gradients through Python from now on."""
         for state in states:
-            self.are_direct = state.is_direct = False
+            self._may_all_be_direct = state.is_direct = False
         self.update_routes(states)
 
     def claim(self) -> None:

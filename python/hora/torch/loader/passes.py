@@ -1,0 +1,102 @@
+"""This rank's parts of the batches of one pass."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+from torch.utils.data import DataLoader
+
+from hora.core.ops import reset_count
+from hora.process_sets import ProcessSet
+from hora.torch.loader.batch_stream import BatchStream, Position, checksum_of
+
+
+class Part(NamedTuple):
+    """This rank's part of a batch."""
+
+    batch: Any  # the keys of all ranks
+    keys: Any  # those that this rank loads
+    size: int  # 0 if the rank only repeats a sample
+    is_equal: bool  # all ranks have parts of this size
+
+
+def divide(batch: Any, rank: int, ranks: int) -> Part:
+    """Returns a rank's contiguous part. A key that is not a sequence counts as one sample."""
+    is_array = isinstance(batch, (torch.Tensor, numpy.ndarray)) and batch.ndim > 0
+    if not (is_array or isinstance(batch, list)):
+        return Part(batch, batch, int(rank == 0), ranks == 1)
+    size, remainder = divmod(len(batch), ranks)
+    first = rank * size + min(rank, remainder)
+    size += rank < remainder
+    return Part(batch, batch[first : first + size] if size else batch[:1], size, not remainder)
+
+
+class Pass:
+    """An iterator over the keys of this rank's parts, which PyTorch's workers read ahead.
+
+    Attributes:
+        group: The ``reset_count`` of the ranks that divide the batches.
+        is_left: Whether the script has dropped its iterator, as after a ``break``.
+    """
+
+    def __init__(self, stream: BatchStream, process_set: ProcessSet) -> None:
+        self.stream = stream
+        self.group = reset_count()
+        self.is_left = False
+        self._place = process_set.rank(), process_set.size()
+        self._loading: deque[Part] = deque()
+        self._latest: Part | None = None
+
+    def __iter__(self) -> Pass:
+        return self
+
+    def __next__(self) -> Any:
+        self._loading.append(divide(next(self.stream), *self._place))
+        return self._loading[-1].keys
+
+    def take(self) -> Part | None:
+        """Returns the oldest part that is being loaded, and counts it as yielded."""
+        if not self._loading:
+            return None
+        self._latest = self._loading.popleft()
+        self.stream.position.yielded += 1
+        return self._latest
+
+    def is_exhausted(self) -> bool:
+        """Returns whether the script has received the last batch."""
+        return not self._loading and self.stream.is_exhausted()
+
+    def position(self) -> Position:
+        """Returns the position after the latest batch."""
+        position = self.stream.position
+        if self._latest is None:
+            return position
+        return replace(position, checksum=checksum_of(self._latest.batch))
+
+
+class PartSampler:
+    """The sampler that PyTorch's iterators read. It returns the current pass.
+
+    Attributes:
+        current: The pass that the loader is starting.
+        opens_sampler: Whether each ``iter`` reaches the script's sampler, as in the original.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._loader = loader
+        self.current: Pass | None = None
+        self.opens_sampler = True
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        assert self.current is not None
+        if self.opens_sampler:
+            self.current.stream.open_sampler()
+        return self.current

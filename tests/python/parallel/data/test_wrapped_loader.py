@@ -1,0 +1,531 @@
+"""A wrapped loader divides the batches of the original, which serves as the reference."""
+
+from __future__ import annotations
+
+import copy
+import io
+import itertools
+import random
+import warnings
+from contextlib import contextmanager, nullcontext
+from unittest import mock
+
+import numpy
+import pytest
+import torch
+from hora.torch.elastic.state import loader_passes
+from hora.torch.loader.draw_check import DrawCheck
+from torch import nn
+from torch.utils import data
+from torch.utils.data import DataLoader
+
+pytestmark = [pytest.mark.cpu_only("loaders yield CPU tensors"), pytest.mark.torch_version]
+
+SAMPLES = range(101)
+FORK = {"num_workers": 1, "multiprocessing_context": "fork"}
+
+
+class Buckets:
+    """A batch sampler without a length, which draws in ``iter`` and has batches of many sizes."""
+
+    def __iter__(self):
+        order = torch.randperm(len(SAMPLES))
+        return iter(order.tensor_split(sorted(random.sample(range(1, 100), 40))))
+
+
+class RefilledList:
+    """A batch sampler with its own generator, which yields the same list every time."""
+
+    def __init__(self):
+        self.generator = numpy.random.default_rng(3)
+
+    def __iter__(self):
+        batch = []
+        for index in self.generator.permutation(len(SAMPLES)):
+            batch.append(index)
+            if len(batch) == 5:
+                yield batch
+                batch.clear()
+
+
+class CountsEpochs(data.Sampler):
+    epoch: int
+
+    def __init__(self):
+        self.epoch = 0
+
+    def __iter__(self):
+        self.epoch += 1
+        return iter(random.Random(self.epoch).sample(SAMPLES, len(SAMPLES)))
+
+
+class Collating(DataLoader):
+    """A subclass that only supplies ``collate_fn``, as that of PyTorch Geometric does."""
+
+    def __init__(self):
+        super().__init__(SAMPLES, 7, shuffle=True, collate_fn=self.collate)
+
+    def collate(self, samples):
+        return -torch.tensor(samples)
+
+
+def seeded(seed=5):
+    return torch.Generator().manual_seed(seed)
+
+
+NAMED = {f"key {index}": index for index in SAMPLES}
+LOADERS = {
+    "sequential": lambda: DataLoader(SAMPLES, 2),
+    "shuffled": lambda: DataLoader(SAMPLES, 7, shuffle=True),
+    "own generator": lambda: DataLoader(SAMPLES, 7, shuffle=True, generator=seeded()),
+    "own generator, drop_last": lambda: DataLoader(
+        SAMPLES, 3, shuffle=True, generator=seeded(), drop_last=True
+    ),
+    "weighted": lambda: DataLoader(SAMPLES, 5, sampler=data.WeightedRandomSampler(SAMPLES, 90)),
+    "views as keys": lambda: DataLoader(
+        SAMPLES, 5, sampler=data.SubsetRandomSampler(torch.arange(50))
+    ),
+    "strings as keys": lambda: DataLoader(NAMED, 5, sampler=data.SubsetRandomSampler(list(NAMED))),
+    "no length": lambda: DataLoader(SAMPLES, batch_sampler=Buckets()),
+    "refilled list": lambda: DataLoader(SAMPLES, batch_sampler=RefilledList()),
+    "epoch attribute": lambda: DataLoader(SAMPLES, 5, sampler=CountsEpochs()),
+    "lists as keys": lambda: DataLoader(
+        torch.arange(101), None, sampler=data.BatchSampler(data.RandomSampler(SAMPLES), 9, False)
+    ),
+    "no batches": lambda: DataLoader(torch.arange(60).view(20, 3), None, shuffle=True),
+    "subclass": Collating,
+    "workers": lambda: DataLoader(SAMPLES, batch_sampler=Buckets(), **FORK),
+    "persistent workers": lambda: DataLoader(
+        SAMPLES, batch_sampler=Buckets(), persistent_workers=True, **FORK
+    ),
+}
+
+
+def seed_all(seed=0):
+    torch.manual_seed(seed)
+    random.seed(seed)
+    numpy.random.seed(seed)
+
+
+def next_draws():
+    return torch.rand(1).item(), random.random(), numpy.random.random()
+
+
+def read(loader, count=None):
+    """Returns the whole batches of one pass."""
+    gather = getattr(loader, "gather", lambda rows: rows)
+    return [gather(batch).tolist() for batch in itertools.islice(loader, count)]
+
+
+def without_hora():
+    """Returns a context in which an earlier ``TorchState`` does not affect persistent workers."""
+    return mock.patch.object(loader_passes, "preserving_random_state", nullcontext)
+
+
+def saved(state):
+    file = io.BytesIO()
+    torch.save(state, file)
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_warning(monkeypatch):
+    monkeypatch.setattr(DrawCheck, "_has_warned", False)
+
+
+@contextmanager
+def warnings_of_all_ranks(hvd):
+    messages = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield messages
+    own = [str(each.message) for each in caught if each.category is RuntimeWarning]
+    messages += itertools.chain(*hvd.allgather_object(own))
+
+
+# --- batches -------------------------------------------------------------------------------------
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.parametrize("kind", LOADERS)
+def test_batches_and_generators_are_those_of_the_original(hvd, kind):
+    def script(convert):
+        seed_all()
+        loader = convert(LOADERS[kind]())
+        return read(loader, 1), read(loader), read(loader), next_draws()
+
+    with without_hora():
+        expected = script(lambda loader: loader)
+    with warnings_of_all_ranks(hvd) as messages:
+        assert script(hvd.wrap_loader) == expected
+    assert not messages
+
+
+def test_batches_are_those_of_rank_0_if_the_seeds_differ(hvd):
+    seed_all(0)
+    expected = read(LOADERS["no length"]())
+    seed_all(hvd.rank())
+    assert read(hvd.wrap_loader(LOADERS["no length"]())) == expected
+
+
+@pytest.mark.parametrize("kind", ["strings as keys", "no length", "refilled list"])
+def test_keys_need_no_pickle(hvd, kind, monkeypatch):
+    seed_all()
+    expected = read(LOADERS[kind]())
+    monkeypatch.setenv("HORA_NO_PICKLE", "1")
+    seed_all()
+    assert read(hvd.wrap_loader(LOADERS[kind]())) == expected
+
+
+def test_zipped_and_new_loaders_have_the_orders_of_the_original(hvd):
+    def script(convert):
+        seed_all()
+        generator = seeded()
+        found = []
+        for options in ({}, {}, {"generator": generator}, {"generator": generator}):
+            pair = [convert(DataLoader(range(60), 6, shuffle=True, **options)) for _ in range(2)]
+            for batches in zip(*pair, strict=False):
+                for loader, batch in zip(pair, batches, strict=True):
+                    found.append(getattr(loader, "gather", torch.clone)(batch).tolist())
+        return found
+
+    expected = script(lambda loader: loader)
+    with warnings_of_all_ranks(hvd) as messages:
+        assert script(hvd.wrap_loader) == expected
+    assert not messages
+
+
+@pytest.mark.depends_on_size
+def test_each_rank_loads_only_its_contiguous_part(hvd):
+    loaded = []
+    loader = hvd.wrap_loader(DataLoader(range(10), 9, collate_fn=loaded.append))
+    sizes = [loader.part_size for _ in loader]
+    assert loaded == [numpy.array_split(range(9), hvd.size())[hvd.rank()].tolist(), [9]]
+    assert sizes == [len(loaded[0]), hvd.rank() == 0]
+
+
+def test_attributes_are_those_of_the_original(hvd):
+    original = Collating()
+    loader = hvd.wrap_loader(hvd.wrap_loader(original))
+    assert isinstance(loader, DataLoader) and len(loader) == len(iter(loader)) == 15
+    for name in ("dataset", "batch_size", "sampler", "batch_sampler", "drop_last", "collate"):
+        assert getattr(loader, name) == getattr(original, name)
+    assert len(next(iter(original))) == 7
+    assert len(read(loader, 3)) == 3 and len(read(copy.deepcopy(loader))) == 15
+
+
+def test_endless_sampler_is_read_a_bounded_distance_ahead_and_no_step_waits(hvd, engine):
+    sampler = itertools.count()
+    loader = hvd.wrap_loader(DataLoader(range(10**6), 4, sampler=sampler))
+    waits = []
+    for _ in itertools.islice(loader, 160):
+        waits.append((len(engine.calls), len(engine.waited)))
+    assert next(sampler) <= (160 + 32) * 4
+    assert len(engine.calls) <= 160 // 16 + 3
+    for (submitted, _), (_, waited) in itertools.pairwise(waits):
+        assert waited <= submitted  # a step waits only for messages of earlier steps
+
+
+def test_batch_that_fails_to_load_can_be_skipped(hvd):
+    loader = hvd.wrap_loader(DataLoader({0: 0, 1: 1, 2: 2, 3: 3}, batch_sampler=[[9], [0, 1, 2]]))
+    batches = iter(loader)
+    with pytest.raises(KeyError):
+        next(batches)
+    assert loader.gather(next(batches)).tolist() == [0, 1, 2]
+
+
+# --- weights and metrics -------------------------------------------------------------------------
+
+
+def train(hvd, is_converted, *, passes=1, counts_tokens=False):
+    """Returns the weights of two models. Sample i has 1 + i % 3 tokens."""
+    torch.manual_seed(0)
+    tokens = torch.randn(22, 3, 2, dtype=torch.double)
+    mask = torch.arange(3) <= torch.arange(22)[:, None] % 3
+    loader = DataLoader(data.TensorDataset(tokens, mask), 7, shuffle=True)
+    models = [nn.Linear(2, 2).double() for _ in range(2)]
+    optimizers = [torch.optim.SGD(model.parameters(), lr=0.1) for model in models]
+    if is_converted:
+        optimizers = list(map(hvd.wrap_optimizer, optimizers, models))
+        loader = hvd.wrap_loader(loader, *optimizers)
+    for _ in range(2):
+        for step, (inputs, is_token) in enumerate(loader, 1):
+            for optimizer in optimizers if is_converted and counts_tokens else ():
+                optimizer.set_weight(is_token.sum())
+            errors = models[1](models[0](inputs)).square()
+            (errors[is_token] if counts_tokens else errors).mean().backward()
+            for optimizer in optimizers if step % passes == 0 else ():
+                optimizer.step()
+                optimizer.zero_grad()
+        for optimizer in optimizers:  # for the passes that remain
+            optimizer.step()
+            optimizer.zero_grad()
+    return nn.utils.parameters_to_vector(nn.ModuleList(models).parameters())
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.parametrize("options", [{}, {"passes": 3}, {"counts_tokens": True}], ids=str)
+def test_training_on_unequal_parts_equals_one_process(hvd, options):
+    torch.testing.assert_close(train(hvd, True, **options), train(hvd, False, **options))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("wrap", ["wrap_optimizer", "DistributedOptimizer"])
+def test_only_unequal_parts_leave_the_fastest_path(hvd, wrap):
+    torch.manual_seed(0)
+    model = nn.Linear(1, 1, bias=False)
+    second = model if wrap == "wrap_optimizer" else model.named_parameters()
+    optimizer = getattr(hvd, wrap)(torch.optim.SGD(model.parameters(), lr=0), second)
+    size = hvd.size()
+    batches = [list(range(count)) for count in (size, size + 1, 2 * size, 1)]
+    loader = DataLoader(torch.arange(1.0, 99)[:, None], batch_sampler=batches)
+    paths = []
+    for batch, inputs in zip(batches, hvd.wrap_loader(loader, optimizer), strict=True):
+        optimizer.zero_grad()
+        model(inputs).mean().backward()
+        optimizer.step()
+        assert model.weight.grad.item() == pytest.approx((len(batch) + 1) / 2)
+        paths.append(optimizer._reducer._tracked.are_direct)
+    assert paths == [True, False, True, False]
+    assert optimizer._reducer.weight is None  # the pass has ended
+
+
+def test_weight_of_the_script_stays_for_later_batches(hvd):
+    model = nn.Linear(1, 1)
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model)
+    optimizer.set_weight(0.5)
+    loader = hvd.wrap_loader(DataLoader(range(2 * hvd.size() + 1), hvd.size() + 1), optimizer)
+    assert [optimizer._reducer.weight for _ in loader] == [0.5, 0.5]
+
+
+@pytest.mark.depends_on_size
+def test_accumulation_without_communication_raises_no_error(hvd):
+    model = nn.Linear(1, 1)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = hvd.wrap_optimizer(inner, model, backward_passes_per_step=3)
+    loader = hvd.wrap_loader(DataLoader(torch.ones(21, 1), 5), optimizer)
+    before = model.bias.item()
+    for step, inputs in enumerate(loader, 1):
+        model(inputs).mean().backward()
+        if step in (3, 5):
+            optimizer.step()
+            optimizer.zero_grad()
+    assert hvd.allgather(model.bias.detach()).tolist() == [pytest.approx(before - 0.5)] * hvd.size()
+
+
+@pytest.mark.depends_on_size
+def test_gathered_rows_and_averaged_metrics_are_exact(hvd):
+    loader = hvd.wrap_loader(DataLoader([(index, f"file {index}") for index in range(11)], 5))
+    with pytest.raises(hvd.UsageError, match="Call it inside the loop"):
+        loader.gather([])
+    averages = hvd.MetricAverager("mean")
+    squeezed, repeated, arrays, names = [], [], [], []
+    for numbers, files in loader:
+        squeezed += loader.gather(numbers.squeeze()).tolist()
+        repeated += loader.gather(numbers.repeat_interleave(numbers % 3)).tolist()
+        arrays += loader.gather(numbers.numpy()).tolist()
+        names += loader.gather(files)
+        averages.update(mean=numbers.double().mean(), count=loader.part_size)
+    assert squeezed == arrays == list(range(11))
+    assert repeated == [index for index in range(11) for _ in range(index % 3)]
+    assert names == [f"file {index}" for index in range(11)]
+    assert averages.compute() == {"mean": pytest.approx(5)}
+    with pytest.raises(hvd.UsageError, match="gather each field separately"):
+        loader.gather({"numbers": numbers})
+
+
+@pytest.mark.ranks(3)
+def test_loader_divides_among_the_process_set_of_its_optimizer(hvd):
+    process_set = hvd.add_process_set([1, 2])
+    model = nn.Linear(1, 1)
+    inner = torch.optim.SGD(model.parameters())
+    optimizer = hvd.wrap_optimizer(inner, model, process_set=process_set)
+    loader = hvd.wrap_loader(DataLoader(range(4), 4), optimizer)
+    if process_set.included():
+        assert next(iter(loader)).tolist() == [[0, 1], [2, 3]][process_set.rank()]
+    else:
+        with pytest.raises(hvd.UsageError, match=r"only if process_set.included\(\)"):
+            iter(loader)
+    hvd.remove_process_set(process_set)
+
+
+# --- resuming ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", LOADERS)
+def test_resumed_loader_continues_like_the_original(hvd, kind):
+    seed_all()
+    original = LOADERS[kind]()
+    with without_hora():
+        expected = [read(original) for _ in range(3)]
+    draws = next_draws()
+    seed_all()
+    loader = hvd.wrap_loader(LOADERS[kind]())
+    found = [read(loader), read(loader, 4)]
+    with warnings_of_all_ranks(hvd) as messages:
+        for count in (len(expected[1]) - 5, None):  # the second state is that of a resumed pass
+            state, loader = saved(loader.state_dict()), hvd.wrap_loader(LOADERS[kind]())
+            loader.load_state_dict(state)
+            assert loader.state_dict() == state
+            found[1] += read(loader, count)
+        found.append(read(loader))
+    assert (found, next_draws(), messages) == (expected, draws, [])
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "own generator"])
+def test_state_after_the_last_batch_depends_on_whether_the_loop_has_ended(hvd, kind):
+    loader = hvd.wrap_loader(LOADERS[kind]())
+    inside = [loader.state_dict() for _ in zip(range(len(loader)), loader, strict=False)][-1]
+    loader.load_state_dict(loader.state_dict())
+    assert len(read(loader)) == len(loader)
+    loader.load_state_dict(inside)
+    with warnings_of_all_ranks(hvd) as messages:
+        assert read(loader) == []
+    assert len(messages) == 1 and "this pass is empty" in messages[0]
+
+
+def test_order_that_cannot_be_restored_causes_a_warning(hvd):
+    class Unseeded(data.Sampler):
+        def __iter__(self):
+            return iter(random.SystemRandom().sample(SAMPLES, 100))
+
+    loader = hvd.wrap_loader(DataLoader(SAMPLES, 10, sampler=Unseeded()))
+    read(loader, 3)
+    loader.load_state_dict(loader.state_dict())
+    with warnings_of_all_ranks(hvd) as messages:
+        assert len(read(loader)) == 7
+    assert len(messages) == 1 and "cannot restore the sampler's order" in messages[0]
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "own generator", "persistent workers"])
+def test_torch_state_returns_to_the_batches_of_the_original(hvd, kind):
+    seed_all()
+    original = LOADERS[kind]()
+    with without_hora():
+        expected = [read(original, 2), read(original), read(original)]
+    seed_all()
+    loader = hvd.wrap_loader(LOADERS[kind]())
+    state = hvd.elastic.TorchState(loader=loader)
+    read(loader)
+    state.restore()
+    assert read(loader, 2) == expected[0]
+    state.commit()  # after a break
+    read(loader, 3)
+    state.restore()
+    batches = iter(loader)
+    assert loader.gather(next(batches)).tolist() == expected[1][0]
+    state.commit()
+    next(batches)
+    state.restore()
+    assert [loader.gather(batch).tolist() for batch in batches] == expected[1][1:]
+    assert read(loader) == expected[2]
+
+
+def test_state_of_another_loader_is_rejected(hvd):
+    with pytest.raises(hvd.UsageError, match="not that of a wrapped loader"):
+        hvd.wrap_loader(DataLoader(SAMPLES)).load_state_dict({"epoch": 1, "seed": 0})
+
+
+# --- what must agree, and what must differ -------------------------------------------------------
+
+
+class Noise(data.Dataset):
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return torch.tensor(next_draws(), dtype=torch.double)
+
+
+@pytest.mark.parametrize("initialize", [None, seed_all])
+def test_workers_draw_other_numbers_on_each_rank(hvd, initialize):
+    seed_all()
+    loader = hvd.wrap_loader(DataLoader(Noise(), 4, worker_init_fn=initialize, **FORK))
+    with warnings_of_all_ranks(hvd) as messages:
+        assert [len(set(column)) for column in numpy.concatenate(read(loader)).T] == [16] * 3
+    assert not messages
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("draw", "call"),
+    [(torch.rand, "torch.manual_seed"), (numpy.random.rand, "numpy.random.seed")],
+    ids=["torch", "numpy"],
+)
+def test_steps_that_draw_the_same_numbers_cause_one_warning(hvd, draw, call):
+    seed_all()
+    with warnings_of_all_ranks(hvd) as messages:
+        for _ in range(2):
+            for batch in hvd.wrap_loader(DataLoader(SAMPLES, 9, shuffle=True)):
+                draw(len(batch))
+    assert len(messages) == 1 and messages[0].endswith(f"add {call}(1 + hvd.rank())")
+
+
+@pytest.mark.ranks(2)
+def test_dataset_that_draws_the_same_numbers_causes_the_warning(hvd):
+    seed_all()
+    loader = hvd.wrap_loader(DataLoader(Noise(), 16))
+    with warnings_of_all_ranks(hvd) as messages:
+        for _ in range(4):
+            read(loader)
+    assert len(messages) == 1 and "random.seed(1 + hvd.rank()) and torch" in messages[0]
+
+
+@pytest.mark.parametrize("case", ["other seeds", "evaluation", "one draw", "sampler"])
+def test_other_draws_cause_no_warning(hvd, case):
+    seed_all(hvd.rank() if case == "other seeds" else 0)
+    endless = (torch.randint(100, (4,)) for _ in itertools.count())
+    options = {"batch_sampler": endless} if case == "sampler" else {"batch_size": 4}
+    loader = hvd.wrap_loader(DataLoader(SAMPLES, **options))
+    with warnings_of_all_ranks(hvd) as messages, torch.set_grad_enabled(case != "evaluation"):
+        for step, _ in enumerate(itertools.islice(loader, 20)):
+            if case != "sampler" and (case != "one draw" or step == 0):
+                torch.rand(1)
+    assert not messages
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("kind", ["length", "subset", "tensors"])
+def test_different_datasets_cause_a_warning_in_the_first_pass(hvd, kind):
+    dataset = {
+        "length": range(20 + hvd.rank()),
+        "subset": data.Subset(SAMPLES, range(hvd.rank(), 20 + hvd.rank())),
+        "tensors": data.TensorDataset(torch.arange(20) + hvd.rank()),
+    }[kind]
+    loader = hvd.wrap_loader(DataLoader(dataset, 10))
+    with warnings_of_all_ranks(hvd) as messages:
+        list(loader), list(loader)
+    assert messages and len(messages) <= hvd.size() and all("0 and 1" in m for m in messages)
+
+
+class Stream(data.IterableDataset):
+    def __iter__(self):
+        return iter(SAMPLES)
+
+
+class OwnIteration(DataLoader):
+    def __iter__(self):
+        return reversed(list(super().__iter__()))
+
+
+@pytest.mark.once
+def test_loaders_that_cannot_be_divided_are_rejected_with_the_remedy(hvd):
+    shards = data.DistributedSampler(SAMPLES, 2, 0)
+    model = nn.Linear(1, 1)
+    for loader, remedy in [
+        ([1, 2], "Pass the torch.utils.data.DataLoader itself"),
+        (DataLoader(Stream()), "Streaming data"),
+        (OwnIteration(SAMPLES), "OwnIteration has its own __iter__.* Pass a plain DataLoader"),
+        (hvd.DistributedDataLoader(SAMPLES), "Use it without wrap_loader"),
+        (DataLoader(SAMPLES, sampler=shards), "Remove that sampler"),
+        (DataLoader(SAMPLES, batch_sampler=data.BatchSampler(shards, 2, False)), "Remove that"),
+        (DataLoader(SAMPLES, sampler=hvd.elastic.ElasticSampler(SAMPLES)), "Remove that"),
+        (DataLoader(SAMPLES, batch_sampler=hvd.elastic.Shards(model, SAMPLES, 8, 1)), "Remove"),
+    ]:
+        with pytest.raises(hvd.UsageError, match=remedy):
+            hvd.wrap_loader(loader)
+    plain = torch.optim.SGD(model.parameters())
+    with pytest.raises(hvd.UsageError, match=r"Pass the result of hvd\.wrap_optimizer"):
+        hvd.wrap_loader(DataLoader(SAMPLES), plain)
+    with pytest.raises(hvd.UsageError, match="Use op=Average"):
+        hvd.wrap_loader(DataLoader(SAMPLES), hvd.DistributedOptimizer(plain, op=hvd.Sum))

@@ -1,0 +1,23 @@
+"""A script in which only rank 0 starts a pass of a wrapped loader."""
+
+from __future__ import annotations
+
+import hora.torch as hvd
+import torch
+from torch.utils.data import DataLoader
+
+
+def evaluate(loader):
+    return torch.cat(list(loader)).sum()
+
+
+def error_of_evaluation_on_rank_0(other_call):
+    """Returns this rank's error. Rank 1 makes ``other_call`` instead of the evaluation."""
+    hvd.init()
+    training, validation = (hvd.wrap_loader(DataLoader(range(8), 2)) for _ in range(2))
+    calls = {"barrier": hvd.barrier, "next_epoch": lambda: list(training), "shutdown": hvd.shutdown}
+    try:
+        evaluate(validation) if hvd.rank() == 0 else calls[other_call]()
+    except hvd.HoraError as error:
+        return str(error)
+    return ""
