@@ -54,6 +54,7 @@ nav:
   - Concepts:
       - Data parallelism: concepts/data-parallelism.md
       - Averaging in the backward pass: concepts/wrap-optimizer.md
+      - Dividing a loader: concepts/wrap-loader.md
       - The optimizer's step: concepts/optimizer-step.md
       - Hierarchical allreduce: concepts/hierarchical.md
       - Imbalanced data: concepts/imbalanced-data.md

@@ -52,6 +52,12 @@ def test_gpt_resumes_with_the_recipe_of_the_manual(four, expected, tmp_path):
     assert four.call(on_rank.train_gpt, True, 0, checkpoint) == expected  # only loads the file
 
 
+def test_streaming_recipe_of_the_manual_equals_one_process(four):
+    (recipe,) = (block.text for block in manual.python() if "DataLoader(stream" in block.text)
+    for found, expected in four.call(on_rank.train_on_stream, recipe):
+        assert found == pytest.approx(expected)
+
+
 def test_gradients_are_sent_during_the_pass(four):
     assert four.call(on_rank.submitted_before_last_layer) == [4] * 4
 

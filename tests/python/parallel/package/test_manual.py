@@ -141,11 +141,14 @@ EXPECTATIONS = {
     "random_split": lambda names: is_same_on_all_ranks(names, names["val_set"].indices),
     "ReduceLROnPlateau": lambda names: is_same_on_all_ranks(names, names["val_loss"]),
     "set_weight(0 if": weighs_samples,
-    "count=": lambda names: set(names["averages"]._counts.values()) <= {len(names["inputs"])},
-    'print_rank0("loss:"': lambda names: (
-        round(names["hvd"].metric_average(names["loss"].item()), 4) == 0.5141
-        or 64 % names["hvd"].size()
+    "count=": lambda names: (
+        names["hvd"].metric_average(names["averages"]._counts["loss"]) * names["hvd"].size()
+        == pytest.approx(len(names["val_set"]))
     ),
+    "val_loader.gather": lambda names: (
+        names["predictions"] == names["model"](names["val_set"][:][0]).argmax(1).tolist()
+    ),
+    'print_rank0("loss:"': lambda names: round(names["loss"].item(), 4) == 0.4743,
     "total = ": lambda names: torch.equal(
         names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)
     ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import random
 import re
 from collections import OrderedDict
 from copy import deepcopy
@@ -14,7 +15,7 @@ import numpy
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, Subset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 SAMPLES = 64
 INPUTS = 4
@@ -32,6 +33,16 @@ class Net(nn.Sequential):
             "head": nn.Linear(8, CLASSES),
         }
         super().__init__(OrderedDict(layers))
+
+
+class Stream(IterableDataset):
+    """Yields the samples of a dataset."""
+
+    def __init__(self, dataset: TensorDataset) -> None:
+        self._samples = list(dataset)
+
+    def __iter__(self) -> Any:
+        return iter(self._samples)
 
 
 class ExampleEnv:
@@ -57,17 +68,18 @@ class ExampleEnv:
         if "set_weight" in text or "count=" in text:  # len() of a loader's batch counts its fields
             batches = [[each, torch.arange(len(each)) % CLASSES] for each in batches]
         labels = torch.arange(SAMPLES) % CLASSES
-        dataset = TensorDataset(torch.randn(SAMPLES, INPUTS), labels)
+        samples = torch.randn(SAMPLES, INPUTS, generator=torch.Generator().manual_seed(0))
+        dataset = TensorDataset(samples, labels)
         self.names: dict[str, Any] = {
             "__name__": "manual", "hora": hora, "hvd": hvd, "torch": torch,
-            "numpy": numpy, "math": math, "os": os, "DataLoader": DataLoader,
+            "numpy": numpy, "math": math, "os": os, "random": random, "DataLoader": DataLoader,
             "DistributedDataParallel": DistributedDataParallel,
             "Net": Net, "model": model, "original": deepcopy(model),
             "optimizer": torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
             "dataset": dataset, "labels": labels, "counts": torch.bincount(labels),
             "val_set": Subset(dataset, range(13)), "download_dataset": lambda: None,
             "make_dataset": lambda: dataset,
-            "loader": hvd.DistributedDataLoader(dataset, batch_size=16),
+            "loader": DataLoader(dataset, batch_size=16, shuffle=True), "stream": Stream(dataset),
             "sampler": hvd.elastic.ElasticSampler(dataset),
             "batches": iter(batches) if "next(batches" in text else batches,
             "most_steps": 2 + hvd.size(), "batch": batches[0], "inputs": inputs,
@@ -81,6 +93,8 @@ class ExampleEnv:
         # assumes a wrapped optimizer
         if "optimizer" in text and not re.search(_BUILDS_OPTIMIZER, text):
             self.names["optimizer"] = hvd.wrap_optimizer(self.names["optimizer"], model)
+        if "wrap_loader(loader" not in text:
+            self.names["loader"] = hvd.wrap_loader(self.names["loader"])
         if '"scheduler": scheduler' in text:
             self.names["scheduler"] = torch.optim.lr_scheduler.StepLR(self.names["optimizer"], 5)
         self._batches = batches

@@ -18,7 +18,7 @@ _NEEDS = {
     "hora.ray": "cluster",
     "hora.spark": "cluster",
     "torch.cuda": "gpu",
-    "set_device": "gpu",
+    "= hvd.set_device": "gpu",
     "hora.run(": "job",
     "sys.exit": "job",
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import re
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.goals.models import SmallGPT
+from support.package.example_env import Stream
 
 
 def train_gpt(is_distributed, last_epoch, checkpoint=None, backend=None):
@@ -19,11 +21,12 @@ def train_gpt(is_distributed, last_epoch, checkpoint=None, backend=None):
     torch.manual_seed(0)
     text = torch.randint(256, (32, 9))
     torch.manual_seed(hvd.rank() if is_distributed else 0)
+    loader = torch.utils.data.DataLoader(text, 8, shuffle=True)
     model = SmallGPT(1, 16, 2, 8).double()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     if is_distributed:
-        loader = hvd.DistributedDataLoader(text, 8 // hvd.size())
         optimizer = hvd.wrap_optimizer(optimizer, model)
+        loader = hvd.wrap_loader(loader, optimizer)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 4)
     forward = torch.compile(model, backend=backend) if backend else model
 
@@ -39,12 +42,29 @@ def train_gpt(is_distributed, last_epoch, checkpoint=None, backend=None):
         path, recipe = checkpoint
         names = {"os": os, "hvd": hvd, "torch": torch, "path": path, **locals()}
         exec(recipe.replace(", 10):", f", {last_epoch}):"), names)
-    for epoch in () if checkpoint else range(last_epoch):
-        order = torch.randperm(len(text), generator=torch.Generator().manual_seed(epoch))
-        for batch in loader if is_distributed else text[order].split(8):
+    for _ in () if checkpoint else range(last_epoch):
+        for batch in loader:
             train_step(batch)
         scheduler.step()
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+def train_on_stream(recipe):
+    """Returns the weights after the manual's recipe, and those of one process."""
+    torch.manual_seed(0)
+    dataset = torch.utils.data.TensorDataset(torch.randn(66, 4).double(), torch.arange(66) % 3)
+    names = {"hvd": hvd, "DataLoader": torch.utils.data.DataLoader, "stream": Stream(dataset)}
+    model = nn.Linear(4, 3).double()
+    original = copy.deepcopy(model)
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+    loss_of = nn.functional.cross_entropy
+    exec(recipe, names | {"model": model, "optimizer": optimizer, "loss_of": loss_of})
+    reference = torch.optim.SGD(original.parameters(), lr=0.1)
+    for inputs, labels in torch.utils.data.DataLoader(Stream(dataset), 64):
+        reference.zero_grad()
+        loss_of(original(inputs), labels).backward()
+        reference.step()
+    return model.weight.flatten().tolist(), original.weight.flatten().tolist()
 
 
 def submitted_before_last_layer():
