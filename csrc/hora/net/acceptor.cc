@@ -33,6 +33,13 @@ constexpr Duration kMemberHandshakeTimeout = std::chrono::minutes(2);
 constexpr Duration kPauseWhenFull = std::chrono::milliseconds(10);
 constexpr Duration kLogInterval = std::chrono::seconds(10);
 
+// This call consumes the error of a reset, which the next read would report as an orderly close.
+bool HasEndedWithoutData(int fd) {
+  char first = 0;
+  const ssize_t peeked = recv(fd, &first, 1, MSG_PEEK);
+  return peeked == 0 || (peeked < 0 && HasClosed(fd));
+}
+
 }  // namespace
 
 Result<std::unique_ptr<Acceptor>> Acceptor::Open(Result<std::vector<TcpListener>> listeners,
@@ -190,8 +197,9 @@ void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& comple
            connection.MakeError(StatusCode::kPeerFailed, "connection closed before the hello"),
            is_logged);
   };
-  if (char first = 0; !connection.has_sent && recv(connection.fd, &first, 1, MSG_PEEK) == 0) {
-    // Not logged: launchers and schedulers probe ports by connecting and closing at once.
+  if (!connection.has_sent && HasEndedWithoutData(connection.fd)) {
+    // Not logged: launchers and schedulers probe ports by connecting and closing at once. After a
+    // reset, a member connects again.
     return reject_closed(/*is_logged=*/false);
   }
   connection.has_sent = true;

@@ -11,6 +11,7 @@
 
 #include "gtest/gtest.h"
 
+#include "hora/net/acceptor.h"
 #include "hora/net/secure/hello.h"
 #include "hora/net/socket/io.h"
 #include "net/connection.h"
@@ -276,6 +277,39 @@ TEST_P(HandshakeTest, RejectsEveryTruncation) {
           << corrupts_dialer << ' ' << end;
     }
   }
+}
+
+TEST_P(HandshakeTest, ResetIsNotReportedAsAForeignPeer) {
+  for (const bool resets : {true, false}) {
+    auto [own, remote] = TcpPair();
+    Handshake dialer(std::move(own), Dials());
+    ASSERT_EQ(dialer.Advance(), Progress::kWantsRead);
+    ASSERT_TRUE(AwaitSocket(remote.get(), POLLIN, In(std::chrono::seconds(20))));
+    ReceiveAll(remote.get());  // closing a socket with unread data resets it
+    if (resets) ResetOnClose(remote.get());
+    remote = UniqueFd();
+    ASSERT_TRUE(AwaitSocket(dialer.fd(), POLLIN, In(std::chrono::seconds(20))));
+    ASSERT_EQ(dialer.Advance(), Progress::kFailed);
+    const std::string message = dialer.failure().message();
+    EXPECT_EQ(message.find("not a member") == std::string::npos, resets) << message;
+    EXPECT_EQ(dialer.failure().reason() == ErrorReason::kConnectionReset, resets);
+  }
+}
+
+TEST_P(HandshakeTest, AcceptorDoesNotReportAResetAsAForeignPeer) {
+  const Acceptor::Options options{
+      .credentials = TestJob(), .rank = 1, .control = GetParam(), .data = GetParam()};
+  const auto acceptor = Acceptor::Open(TcpListener::OpenAll({Loopback()}, {}), options).value();
+  const TimePoint deadline = In(std::chrono::seconds(20));
+  UniqueFd remote = Dial(acceptor->address(), deadline).value();
+  ResetOnClose(remote.get());
+  remote = UniqueFd();
+  while (acceptor->RejectionSummary().empty()) {
+    ASSERT_TRUE(AwaitSocket(acceptor->fd(), POLLIN, deadline));
+    acceptor->Poll();
+  }
+  const std::string summary = acceptor->RejectionSummary();
+  EXPECT_NE(summary.find("connection closed before the hello"), std::string::npos) << summary;
 }
 
 TEST_P(HandshakeTest, RejectsOtherProtocolsAtTheirFirstBytes) {

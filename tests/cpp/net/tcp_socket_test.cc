@@ -164,6 +164,17 @@ TEST(TcpSocket, DialWaitsForTheInterface) {
   EXPECT_EQ(result, 0);
 }
 
+TEST(TcpSocket, ErrorsOfARoutingOutageAreRetried) {
+  // The errors of the kernel's route types and filters, and those of ICMP messages.
+  for (const int error : {ENETUNREACH, EHOSTUNREACH, EINVAL, EACCES, EPERM, EAGAIN, ENODEV, ENONET,
+                          ENOPROTOOPT, EOPNOTSUPP, EPROTO, ECONNABORTED}) {
+    EXPECT_EQ(DialError(kAnyLoopback, error).code(), StatusCode::kTimeout) << std::strerror(error);
+  }
+  EXPECT_EQ(DialError(kAnyLoopback, ECONNREFUSED).code(), StatusCode::kPeerFailed);
+  EXPECT_EQ(DialError(kAnyLoopback, EAFNOSUPPORT).code(), StatusCode::kPeerFailed);
+  EXPECT_EQ(DialError(kAnyLoopback, EMFILE).code(), StatusCode::kResource);
+}
+
 TEST(TcpSocket, DialRejectsUnsetAddressAndPortZero) {
   EXPECT_FALSE(Dial(SocketAddress(), In(std::chrono::seconds(5))));
   EXPECT_FALSE(Dial(kAnyLoopback, In(std::chrono::seconds(5))));

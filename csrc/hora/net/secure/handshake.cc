@@ -26,6 +26,20 @@ std::string_view RoleLabel(Role role) { return role == Role::kDialer ? "dialler"
 
 Role Opposite(Role role) { return role == Role::kDialer ? Role::kListener : Role::kDialer; }
 
+// Only an orderly close before the peer's hello suggests that the peer is not in the job.
+Status ExplainReceiveError(const Status& error, bool has_valid_hello,
+                           const JobCredentials& credentials) {
+  std::string cause = "the peer has exited, or it rejected this process (see its log)";
+  if (error.reason() == ErrorReason::kConnectionReset) {
+    cause = "the network, a firewall or the peer has ended the connection";
+  } else if (!has_valid_hello) {
+    cause = fmt::format(
+        "the peer is not a member of job '{}', or it rejected this process (see its log)",
+        credentials.job_id);
+  }
+  return Error(error, "{} during the handshake: {}", error.message(), cause);
+}
+
 }  // namespace
 
 // The messages are, in order: dialer's hello, listener's hello, dialer's proof, listener's proof.
@@ -120,12 +134,7 @@ Result<bool> Handshake::Receive(std::size_t bytes) {
     const auto missing = inbox_.Room().first(bytes - inbox_.held().size());
     Result<std::size_t> got = records_ != nullptr && is_tls() ? records_->Read(fd(), missing)
                                                               : ReceiveSome(fd(), missing);
-    if (!got) {
-      return Fail(Error(got.error(),
-                        "{} during the handshake: the peer is not a member of job "
-                        "'{}', or it rejected this process (see its log)",
-                        got.error().message(), options_.credentials.job_id));
-    }
+    if (!got) return Fail(ExplainReceiveError(got.error(), has_valid_hello_, options_.credentials));
     if (*got == 0) return false;
     inbox_.Add(*got);
     // Reject other protocols at their first bytes: such a client may never send kHelloBytes bytes.

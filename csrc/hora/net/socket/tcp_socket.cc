@@ -90,11 +90,12 @@ bool IsOutOfResources(int error) {
   return error == EMFILE || error == ENFILE || error == ENOBUFS || error == ENOMEM;
 }
 
-// Returns true for errors that go away when an interface, a route or the peer host comes back.
+// Returns true for errors that may go away when an interface, a route or the peer host comes back.
+// Those are too many to list: a blackhole route gives EINVAL, a prohibit route EACCES, a local
+// filter EPERM, and each ICMP code of a router has its own error.
 bool IsRetryable(int error) {
-  constexpr int kErrors[] = {ENETDOWN,      ENETUNREACH, EHOSTDOWN, EHOSTUNREACH,
-                             EADDRNOTAVAIL, ECONNRESET,  ETIMEDOUT};
-  return std::ranges::count(kErrors, error) > 0;
+  const bool lacks_protocol = error == EAFNOSUPPORT || error == EPROTONOSUPPORT;
+  return error != ECONNREFUSED && !lacks_protocol && !IsOutOfResources(error);
 }
 
 }  // namespace

@@ -171,6 +171,19 @@ def test_refused_dials_are_repeated_and_then_name_both_addresses():
             ranks.call(on_faulty_rank.allreduce_during_resets, 1)
 
 
+def test_job_waits_while_a_blackhole_route_rejects_its_dials():
+    with logged_job([1, 1]) as (network, ranks):
+        ranks.call(on_rank.allreduce_buckets, 1, 1000)
+        route = ("blackhole", f"{network.address('h1')}/32")
+        run_on(network, "h2", "ip", "route", "add", *route)
+        ranks.call_on([1], on_faulty_rank.reset_connections)
+        ranks.call(on_faulty_rank.start_allreduce, 1000)
+        warning = r"keeps trying: \S+ cannot connect: Invalid argument"
+        wait_until(lambda: re.search(warning, logs(ranks)), "the warning")
+        run_on(network, "h2", "ip", "route", "del", *route)
+        ranks.call(on_rank.allreduce_buckets, 1, 1000)
+
+
 @pytest.mark.parametrize("card", ["eth0", "eth1"])
 def test_job_survives_the_loss_of_a_card(card):
     with job([1, 1], TWO_CARDS, interfaces=2) as (network, ranks):
