@@ -7,6 +7,7 @@ child process, which terminates when the caller exits.
 
 from __future__ import annotations
 
+import inspect
 import os
 import pickle
 import signal
@@ -114,6 +115,7 @@ def run(  # noqa: PLR0917 - Horovod's order
     """
     if use_gloo and use_mpi:
         raise UsageError("give either use_gloo or use_mpi, not both")
+    call = _checked_call(func, args, kwargs)
     values: dict[str, Any] = {
         "--num-proc": _either(num_proc, np),
         "--min-num-proc": _either(min_num_proc, min_np),
@@ -145,11 +147,53 @@ def run(  # noqa: PLR0917 - Horovod's order
     assert spec is not None
     with tempfile.TemporaryDirectory(prefix="hora-run-") as folder:
         argv.append(folder)
-        _write_call(Path(folder), func, args, kwargs or {})
+        _write_call(Path(folder), *call)
         code = _launch(argv)
         if spec.elastic and code == 0:
             return _elastic_results(Path(folder))
         return _results(Path(folder), spec.size, code)
+
+
+def _checked_call(
+    func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any] | None
+) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]:
+    """Returns the call with a tuple and a dict as its arguments. Raises UsageError."""
+    if not callable(func):
+        raise UsageError(
+            f"hora.run: func must be callable, but has the type {type(func).__name__}. Pass the "
+            "function without calling it, as in hora.run(train, args=(0.1,))"
+        )
+    try:
+        values = iter(args)
+    except TypeError:
+        raise UsageError(
+            f"hora.run: args must be a sequence, but has the type {type(args).__name__}. A single "
+            "argument needs a comma, as in args=(0.1,). For the number of ranks, pass num_proc="
+        ) from None
+    try:
+        keywords = dict(kwargs or {})
+    except (TypeError, ValueError):
+        raise UsageError(
+            f"hora.run: kwargs must be a mapping, but has the type {type(kwargs).__name__}. Pass a "
+            'dict, as in kwargs={"lr": 0.1}. For the number of ranks, pass num_proc='
+        ) from None
+    positional = tuple(values)
+    if isinstance(args, (str, bytes)) and not _accepts(func, positional, keywords):
+        raise UsageError(
+            f"hora.run: args is a string, so the function would get its {len(args)} characters as "
+            'arguments. A single argument needs a comma, as in args=("data",)'
+        )
+    return func, positional, keywords
+
+
+def _accepts(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    try:
+        inspect.signature(func).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    except ValueError:  # a built-in function without a signature
+        pass
+    return True
 
 
 def _either(value: Any, alias: Any) -> Any:
@@ -175,7 +219,7 @@ def _write_call(
     from hora._internal.pickling import dumps  # cloudpickle is slow to import
 
     try:
-        call = dumps((func, tuple(args), dict(kwargs)))
+        call = dumps((func, args, kwargs))
     except Exception as error:  # a __reduce__ method may raise anything
         name = getattr(func, "__qualname__", repr(func))
         raise UsageError(

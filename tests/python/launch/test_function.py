@@ -227,6 +227,26 @@ def test_unpicklable_result_is_reported():
         hora.run(threading.Lock)
 
 
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        ((abs, 0.1), r"args must be a sequence, but has the type float.*args=\(0.1,\)"),
+        ((abs, 2), "args must be a sequence, but has the type int.*num_proc="),
+        ((abs, "data"), "args is a string.* 4 characters.*needs a comma"),
+        ((abs, (1,), 2), "kwargs must be a mapping, but has the type int.*num_proc="),
+        ((abs, (), ["rate"]), "kwargs must be a mapping, but has the type list"),
+        ((None,), "func must be callable, but has the type NoneType"),
+    ],
+)
+def test_invalid_call_is_not_blamed_on_pickling(call, message):
+    with pytest.raises(UsageError, match=f"^hora.run: {message}"):
+        hora.run(*call)
+
+
+def test_any_iterable_can_provide_the_arguments():
+    assert hora.run(max, iter([1, -2]), [("key", abs)]) == [-2]
+
+
 def test_unpicklable_function_is_rejected():
     lock = threading.Lock()
 
