@@ -13,6 +13,7 @@ from typing import Any
 
 from hora._internal.torch_releases import NEWEST, needs_legacy_backend, release_of
 from hora.torch_patches.elastic_init import patch_init_process_group
+from hora.torch_patches.loader_shutdown import patch_loader_shutdown
 from hora.torch_patches.rendezvous_handlers import patch_rendezvous_handlers
 
 NAME = "hora"
@@ -20,6 +21,7 @@ NAME = "hora"
 
 def register() -> None:
     """Registers the backend, and replaces Gloo if ``HORA_REPLACE_GLOO`` is set. Idempotent."""
+    patch_loader_shutdown()
     dist: Any = importlib.import_module("torch.distributed")
     if not dist.is_available():
         return

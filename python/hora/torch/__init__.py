@@ -107,6 +107,7 @@ from hora.torch.operations.handle import Handle, poll, synchronize
 from hora.torch.operations.sparse import sparse_allreduce_async
 from hora.torch.operations.symmetric_memory import symmetric_empty
 from hora.torch.primary import is_primary, print_rank0, save_on_primary
+from hora.torch_patches.loader_shutdown import patch_loader_shutdown
 
 if TYPE_CHECKING:
     from hora.data import (
@@ -284,6 +285,7 @@ _MODULES = {
 }
 
 runtime.add_init_hook(order_launches_of_job)
+patch_loader_shutdown()  # PyTorch may not have loaded hora's entry point
 
 if not TYPE_CHECKING:  # type checkers must still report unknown names
     __getattr__ = lazy_getattr(__name__, _MODULES)

@@ -155,6 +155,7 @@ NAMES = {
         "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",
         "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
+        "torch.utils.data._utils": "MP_STATUS_CHECK_INTERVAL",
         "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_rcvd_idx _send_idx",
         "torchdata.stateful_dataloader.StatefulDataLoader()": "_initial_iter_for_state_dict",
         "torch.ops._c10d_functional": "all_gather_into_tensor_out batch_p2p_ops.default._op_dk",

@@ -1,7 +1,8 @@
-"""Sends SIGTERM to all processes but the workers of PyTorch's ``DataLoader``.
+"""Sends SIGTERM, SIGUSR1 and SIGUSR2 to all processes but the workers of a ``DataLoader``.
 
 PyTorch raises an error in the main thread when a worker is killed. That error would interrupt the
-script's handler of SIGTERM while it writes a checkpoint.
+script's handler while it writes a checkpoint. A forked worker also inherits the handlers of SIGUSR1
+and SIGUSR2, and would save the weights from the time of the fork.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from hora.launch.ranks.process_tree import (
     stat_fields,
 )
 from hora.launch.ranks.rank_process import RankProcess
+from hora.launch.ranks.signals import FORWARDED_SIGNALS
 
+SPARED_SIGNALS = (signal.SIGTERM, *FORWARDED_SIGNALS)
 _WORKER_NAME = "pt_data_worker"
 # The workers of torchdata have no name, but install the signal handlers of PyTorch's workers.
 _WORKER_SIGNALS = {signal.SIGBUS, signal.SIGFPE, signal.SIGSEGV, signal.SIGTERM}
@@ -39,24 +42,26 @@ class SparedWorkers:
     def __init__(self) -> None:
         self._pids: set[int] = set()
 
-    def terminate_groups(self, ranks: Sequence[RankProcess]) -> None:
-        """Sends SIGTERM to the process groups of the running ranks, without their workers."""
+    def signal_groups(self, ranks: Sequence[RankProcess], signum: int) -> None:
+        """Signals the process groups of the running ranks, without their workers."""
         groups = {pid: _stat_field(pid, _GROUP_FIELD) for pid in descendants(os.getpid())}
         for rank in ranks:
             members = [pid for pid, group in groups.items() if group == rank.pid]
-            if rank.is_running and any(map(_is_worker, members)):
-                self.terminate([pid for pid in members if not frees_shared_memory(pid)])
+            targets = [pid for pid in members if not frees_shared_memory(pid)]
+            if rank.is_running and (targets != members or any(map(_is_worker, members))):
+                self.signal(targets, signum)
             else:  # this also reaches a process that was forked during the scan
-                rank.signal_group(signal.SIGTERM)
+                rank.signal_group(signum)
 
-    def terminate(self, pids: Collection[int]) -> None:
-        """Sends SIGTERM to the processes, without the workers and their fork servers."""
+    def signal(self, pids: Collection[int], signum: int) -> None:
+        """Signals the processes, without the workers and their fork servers."""
         workers = set(filter(_is_worker, pids))
         parents = {_stat_field(pid, _PARENT_FIELD) for pid in workers}
         spared = workers | set(filter(_is_fork_server, parents.intersection(pids)))
-        signal_processes([pid for pid in pids if pid not in spared], signal.SIGTERM)
-        self._pids |= spared
-        self.terminate_orphans()
+        signal_processes([pid for pid in pids if pid not in spared], signum)
+        if signum == signal.SIGTERM:
+            self._pids |= spared
+            self.terminate_orphans()
 
     def terminate_orphans(self) -> None:
         """Sends SIGTERM to the spared processes whose parents have exited."""

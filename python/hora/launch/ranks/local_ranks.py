@@ -19,7 +19,7 @@ from hora.launch.options.gpu_slices import gpu_environments
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.environment import rank_environment, size_variables, slurm_task_environment
 from hora.launch.ranks.event_loop import min_timeout
-from hora.launch.ranks.loader_workers import SparedWorkers
+from hora.launch.ranks.loader_workers import SPARED_SIGNALS, SparedWorkers
 from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.process_tree import (
     descendants,
@@ -310,9 +310,9 @@ class LocalRanks:
                 self.evict(rank.slot, f"it had been stopped for {detector.timeout_s:g} s")
 
     def signal(self, signum: int) -> None:
-        """Sends a signal to the process group of every rank. SIGTERM spares loader workers."""
-        if signum == signal.SIGTERM:
-            self._workers.terminate_groups(self.ranks)
+        """Sends a signal to the process group of every rank. Some spare loader workers."""
+        if signum in SPARED_SIGNALS:
+            self._workers.signal_groups(self.ranks, signum)
             return
         if self._stopped_ranks and signum in (signal.SIGSTOP, signal.SIGCONT):
             self._stopped_ranks.is_job_suspended = signum == signal.SIGSTOP
@@ -327,7 +327,7 @@ class LocalRanks:
         """Sends SIGTERM to every rank, or to their descendants once all ranks have exited."""
         self._terminate_ranks()
         if not any(rank.is_running for rank in self.ranks):
-            self._workers.terminate(_stoppable_descendants())
+            self._workers.signal(_stoppable_descendants(), signal.SIGTERM)
 
     def kill(self) -> None:
         """Sends SIGKILL to every descendant, including those that appear later."""
