@@ -71,6 +71,8 @@ spec:
           value: hora
         - name: XDG_CACHE_HOME
           value: /tmp/.cache
+        - name: PYTHONHASHSEED
+          value: "3353471312"
         - name: HORA_RACK
           valueFrom:
             fieldRef:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import os
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora.cli.arguments import ArgumentParser
+from hora.launch.ranks.hash_seed import hash_seed_setting
 
 _DESCRIPTION = """\
 Print manifests that run a command on N ranks in Kubernetes:
@@ -70,6 +72,9 @@ def main(argv: Sequence[str]) -> int:
         command = ["hora", "exec", "--horovod", "--", *command]
     args.pods = args.num_proc // args.per_pod
     args.env = dict(setting.split("=", 1) for setting in [*_default_variables(args), *args.env])
+    # A Job's pod template is immutable, so only an equal manifest can be applied again.
+    identity = " ".join([args.name, args.image, *command])
+    args.env |= hash_seed_setting({**os.environ, **args.env}, shared=identity)
     args.mounts = [volume.split("=", 1) for volume in dict.fromkeys(args.volume)]
     # One claim may be mounted at several paths.
     claims = dict.fromkeys(claim for claim, _ in args.mounts)

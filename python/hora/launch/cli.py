@@ -47,6 +47,7 @@ from hora.launch.options.slurm_allocation import validate_slurm_options
 from hora.launch.output.streams import OutputStyle, rank_directory
 from hora.launch.parameter_servers.start import start_parameter_servers
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
+from hora.launch.ranks.hash_seed import hash_seed_setting
 from hora.launch.remote.ssh import wait_for_hosts
 from hora.launch.supervisor.adoption import adopt, open_adoption_socket
 from hora.launch.supervisor.supervisor import run_supervised
@@ -170,6 +171,13 @@ def _with_restarts(spec: JobSpec, limit: int, environ: Mapping[str, str]) -> Job
     return replace(spec, settings=settings, restarts=restarts)
 
 
+def _with_hash_seed(spec: JobSpec) -> JobSpec:
+    if isinstance(spec.cluster, NodeSpec):
+        return spec  # each launcher derives the seed from the job key
+    seed = hash_seed_setting({**os.environ, **spec.settings})
+    return replace(spec, settings={**spec.settings, **seed})
+
+
 def main(
     argv: Sequence[str] | None = None, program: str = "horarun", function_dir: Path | None = None
 ) -> int:
@@ -193,6 +201,7 @@ def main(
         return 0
     if isinstance(spec, ExecCommand):
         return spec.run()
+    spec = _with_hash_seed(spec)
     can_grow = spec.elastic is not None and spec.elastic.script
     raise_descriptor_limit(None if can_grow else spec.size)
     if isinstance(spec.cluster, MultiHostSpec):

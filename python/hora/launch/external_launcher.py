@@ -24,6 +24,7 @@ from hora.launch.options.python_command import is_this_python
 from hora.launch.options.slurm_allocation import slurm_program
 from hora.launch.ranks.environment import forwarded_environment, without_outer_launcher
 from hora.launch.ranks.exported_variables import encode_defaults, exported_variables
+from hora.launch.ranks.hash_seed import hash_seed_setting
 from hora.membership.topology import HostLayout
 
 # Options that work only if horarun supervises the ranks, keyed by argparse destination.
@@ -102,6 +103,7 @@ def srun_command(
         argv.append("--label")
     argv += split_option_value("--slurm-options", args.slurm_options)
     environment = {"PYTHONUNBUFFERED": "1", **without_outer_launcher(os.environ), **settings}
+    environment |= hash_seed_setting(environment)
     return _with_hora_exec([*argv, "--"], command, environment, args)
 
 
@@ -130,6 +132,7 @@ def mpirun_command(
         **settings,
         "HORA_JOB_ID": secrets.token_hex(16),
     }
+    environment |= hash_seed_setting(environment)
     argv = [mpirun, "-np", str(size)]
     given = split_option_value("--mpi-args", args.mpi_args)
     defaults: dict[str, str] = {}

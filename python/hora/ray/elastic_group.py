@@ -39,6 +39,7 @@ class _ActorHandle:
         actor_class = ray.remote(
             num_cpus=spec.cpus,
             num_gpus=spec.gpus,
+            runtime_env=spec.runtime_env,
             concurrency_groups=_CONCURRENCY_GROUPS,
             resources={f"node:{host}": _NODE_SHARE} if host else {},
             scheduling_strategy="SPREAD" if spec.strategy == "SPREAD" else "DEFAULT",

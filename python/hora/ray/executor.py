@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,7 @@ from typing_extensions import Self
 
 from hora.errors import UsageError
 from hora.launch.options.job_spec import ElasticSpec
+from hora.launch.ranks.hash_seed import hash_seed_setting
 from hora.ray.discovery import RayHostDiscovery
 from hora.ray.job_spec import ActorSpec, Settings
 from hora.ray.ray_logger import logging_to
@@ -108,8 +110,12 @@ class RayExecutor:
         ``executable_cls`` that ``execute`` passes to functions. In an elastic job, each call of
         ``execute`` creates a new executable.
         """
-        extra = {name: str(value) for name, value in (extra_env_vars or {}).items()}
-        spec = dataclasses.replace(self._spec, env=self._spec.env | extra)
+        import ray
+
+        env = self._spec.env | {name: str(value) for name, value in (extra_env_vars or {}).items()}
+        inherited = ray.get_runtime_context().runtime_env.get("env_vars", {})
+        env |= hash_seed_setting({**os.environ, **inherited, **env})
+        spec = dataclasses.replace(self._spec, env=env)
         make_executable = None
         if executable_cls:
             make_executable = partial(

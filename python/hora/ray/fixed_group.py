@@ -86,7 +86,9 @@ class FixedGroup:
             bundle = {name: amount * self._per_bundle for name, amount in spec.resources.items()}
             bundles = [bundle] * (self._size // self._per_bundle)
             self._own_placement = placement_group(bundles, strategy=spec.strategy)
-        actor_class = ray.remote(num_cpus=spec.cpus, num_gpus=spec.gpus)(_RankActor)
+        actor_class = ray.remote(
+            num_cpus=spec.cpus, num_gpus=spec.gpus, runtime_env=spec.runtime_env
+        )(_RankActor)
         for index in range(self._size):
             strategy = PlacementGroupSchedulingStrategy(
                 inherited or self._own_placement, -1 if inherited else index // self._per_bundle

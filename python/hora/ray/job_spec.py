@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from hora.launch.ranks.hash_seed import VARIABLE as HASH_SEED
+
 
 @dataclass
 class Settings:
@@ -37,3 +39,8 @@ class ActorSpec:
     def resources(self) -> dict[str, float]:
         """The resources of one actor, by Ray's names."""
         return {"CPU": self.cpus, "GPU": self.gpus}
+
+    @property
+    def runtime_env(self) -> dict[str, dict[str, str]]:
+        """The part of ``env`` that Ray must set before it starts the actor's interpreter."""
+        return {"env_vars": {HASH_SEED: self.env[HASH_SEED]}}

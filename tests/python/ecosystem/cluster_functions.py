@@ -224,3 +224,10 @@ def return_early(rank):
         return "finished"
 
     return train(BaseObjectState())
+
+
+def hash_label():
+    import hora
+
+    hora.init()
+    return hash("label")

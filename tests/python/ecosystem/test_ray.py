@@ -6,6 +6,7 @@ import logging
 import os
 import re
 import runpy
+import subprocess
 import sys
 from pathlib import Path
 from unittest.mock import patch
@@ -16,6 +17,7 @@ from cluster_functions import (
     check_folds,
     fail,
     follow_sizes,
+    hash_label,
     report,
     return_early,
     sum_over_gloo,
@@ -181,8 +183,38 @@ def test_executor_runs_functions_and_survives_a_lost_actor(tmp_path):
 def check_replaced_gloo_and_preemption(folder: str) -> None:
     import hora.ray
 
-    assert hora.ray.run(sum_over_gloo, num_proc=2) == [(3, True)] * 2
+    with hora.ray.RayExecutor(2) as executor:
+        assert executor.run(sum_over_gloo) == [(3, True)] * 2
+        assert len(set(executor.run(hash_label))) == 1
     assert hora.ray.run(survive_preemption, [folder], num_proc=2, min_workers=2) == [2, 2]
+
+
+def check_hash_seeds() -> None:
+    import hora.ray
+    import ray
+
+    def hash_of_job(variables=None, **options) -> int:
+        executor = hora.ray.RayExecutor(2, **options)
+        executor.start(extra_env_vars=variables)
+        (value,) = set(executor.run(hash_label))
+        executor.shutdown()
+        return value
+
+    command = ["env", "PYTHONHASHSEED=7", sys.executable, "-c", "print(hash('label'))"]
+    expected = int(subprocess.check_output(command))
+    os.environ.pop("PYTHONHASHSEED", None)
+    start_cluster()
+    assert hash_of_job() != hash_of_job(min_workers=2)
+    with patch.dict(os.environ, PYTHONHASHSEED="7"):
+        assert hash_of_job() == expected
+    assert hash_of_job({"PYTHONHASHSEED": 7}, min_workers=2) == expected
+    ray.shutdown()
+    start_cluster(runtime_env={"env_vars": {"PYTHONHASHSEED": "7"}})
+    assert hash_of_job() == expected
+
+
+def test_actors_share_a_new_hash_seed_or_that_of_the_user(tmp_path):
+    run(ALONE, __file__, tmp_path, "hash", deadline_s=280)
 
 
 def check_early_return() -> None:
@@ -224,6 +256,9 @@ if __name__ == "__main__":
     if sys.argv[2:] == ["gloo"]:
         start_cluster(runtime_env={"env_vars": {"HORA_REPLACE_GLOO": "1"}})
         check_replaced_gloo_and_preemption(sys.argv[1])
+        sys.exit()
+    if sys.argv[2:] == ["hash"]:
+        check_hash_seeds()
         sys.exit()
     start_cluster()
     if sys.argv[2:] == ["horovod"]:

@@ -12,6 +12,7 @@ from cluster_functions import (
     check_folds,
     die,
     fail,
+    hash_label,
     report,
     resume,
     sum_over_gloo,
@@ -108,6 +109,7 @@ def check_replaced_gloo(_folder: str) -> None:
     with SparkSession.builder.config("spark.executorEnv.HORA_REPLACE_GLOO", "1").getOrCreate():
         assert hora.spark.run(sum_over_gloo, num_proc=2) == [(3, True)] * 2
         assert hora.spark.run(work, [1], num_proc=2) == [(rank, 2, [3, 3]) for rank in range(2)]
+        assert len(set(hora.spark.run(hash_label, num_proc=2))) == 1  # Spark sets the hash seed
 
 
 @pytest.mark.basic

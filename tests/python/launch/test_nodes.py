@@ -194,6 +194,8 @@ def test_two_launchers_make_one_job(start, secret):
         assert env["HOROVOD_CROSS_SIZE"] == "2"
     job_ids = {json.loads(line.split("report ", 1)[1])["assignment"]["job_id"] for line in reports}
     assert len(job_ids) == 1
+    seeds = {json.loads(line.split("report ", 1)[1])["env"]["PYTHONHASHSEED"] for line in reports}
+    assert len(seeds) == 1
 
 
 def test_master_port_in_use_is_reported(launch, secret):

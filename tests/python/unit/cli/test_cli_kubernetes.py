@@ -30,6 +30,7 @@ def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
     (container,) = pod["containers"]
     assert container["command"] == ["python", "train.py", "--lr", "0.1"]
     variables = {item["name"]: item.get("value") for item in container["env"]}
+    del variables["PYTHONHASHSEED"]
     assert variables == {
         "A": "b=c", "WORLD_SIZE": "4", "RANK": None, "MASTER_PORT": "29500",
         "HORA_START_TIMEOUT_SECONDS": "600", "OMP_NUM_THREADS": "1",
@@ -40,6 +41,21 @@ def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
     }  # fmt: skip
     assert service["metadata"]["name"] == pod["subdomain"]
     assert service["spec"]["selector"] == policy["spec"]["podSelector"]["matchLabels"]
+
+
+@pytest.mark.parametrize("kind", ["job", "trainjob", "pytorchjob", "mpijob"])
+def test_pods_share_a_hash_seed_that_stays_if_the_job_is_applied_again(capsys, monkeypatch, kind):
+    def seed(*options):
+        text = json.dumps(manifests(capsys, "-np", "2", "--kind", kind, *options))
+        (value,) = set(re.findall(r'"name": "PYTHONHASHSEED", "value": "(\d+)"', text))
+        assert kind != "mpijob" or '"-x", "PYTHONHASHSEED"' in text
+        return value
+
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    assert seed() == seed("-np", "4") != seed("--name", "other")
+    monkeypatch.setenv("PYTHONHASHSEED", "0")
+    assert seed() == "0"
+    assert seed("--env", "PYTHONHASHSEED=7") == "7"
 
 
 def test_pytorchjob_derives_torchruns_variables_from_the_operators_rank(capsys):
@@ -129,6 +145,8 @@ def test_mpijob_gets_its_hosts_from_the_operator(capsys, options, hosts):
         "StrictHostKeyChecking=accept-new",
         "-x",
         "A",
+        "-x",
+        "PYTHONHASHSEED",
         *COMMAND[1:],
     ]
 
