@@ -45,6 +45,7 @@ def test_work_does_not_grow_with_the_number_of_gradients(report, option):
     if option == "groups":  # two groups share their call if they are ready together
         assert many["work"].pop("nccl_calls") <= 2 and few["work"].pop("nccl_calls") <= 2
     else:
-        assert many["work"]["nccl_calls"] == 1 + OPTIONS[option].undeclared_passes
+        further_calls = OPTIONS[option].undeclared_passes + OPTIONS[option].has_statistics
+        assert many["work"]["nccl_calls"] == 1 + further_calls
     assert many["work"] == few["work"]
     assert many["work"]["host_waits"] == (1 if option == "assigned gradients" else 0)

@@ -47,6 +47,7 @@ class Option:
     uses_wrap_optimizer: bool = False
     undeclared_passes: int = 0
     has_weight: bool = False
+    has_statistics: bool = False  # the model has one normalization layer per gradient
     is_deterministic: bool = False
     is_graph: bool = False  # a CUDA graph keeps the tensors in which it returns the gradients
     assigns: bool = False  # the script replaces the reduced gradients
@@ -72,6 +73,7 @@ OPTIONS = {
     "wrap_optimizer": Option(uses_wrap_optimizer=True, clips=True),
     "wrap_optimizer, weights": Option(uses_wrap_optimizer=True, has_weight=True),
     "wrap_optimizer, two passes": Option(uses_wrap_optimizer=True, undeclared_passes=1, clips=True),
+    "wrap_optimizer, statistics": Option(uses_wrap_optimizer=True, has_statistics=True),
     "fp16": Option(FP16),
     "bf16": Option({"compression": hvd.Compression.bf16}),
     "channels last": Option(memory_format=torch.channels_last),
@@ -105,7 +107,10 @@ class Training:
         self.outputs = [torch.zeros_like(each) for each in self.parameters if option.is_graph]
         self.optimizer = torch.optim.SGD(self.parameters, lr=0.0)
         if is_wrapped and option.uses_wrap_optimizer:
-            model = torch.nn.Module()
+            model = torch.nn.ModuleList(
+                torch.nn.BatchNorm1d(2, affine=False, device="cuda")
+                for _ in range(count * option.has_statistics)
+            )
             self.optimizer = hvd.wrap_optimizer(self.optimizer, model, check_replicas=False)
         elif is_wrapped:
             self.optimizer = hvd.DistributedOptimizer(

@@ -34,3 +34,17 @@ def test_wrapped_loader_gathers_rows_and_warns_about_equal_dropout_on_gpus(hvd, 
             rows += loader.gather(batch.cuda()).tolist()
     assert rows == list(range(16))
     assert len(caught) == (hvd.rank() == 0 and hvd.size() > 1)
+
+
+def test_step_averages_running_statistics_of_every_device_and_dtype(hvd):
+    kinds = [("cuda", torch.float32), ("cuda", torch.float64), ("cpu", torch.bfloat16)]
+    layers = [torch.nn.BatchNorm1d(3, affine=False, device=x, dtype=y) for x, y in kinds]
+    model = torch.nn.ModuleList([torch.nn.Linear(3, 3, device="cuda"), *layers])
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+    for layer in layers:
+        layer.running_mean.fill_(hvd.rank())
+    model[0](torch.ones(3, device="cuda")).sum().backward()
+    optimizer.step()
+    for layer in layers:
+        assert layer.running_mean.tolist() == [(hvd.size() - 1) / 2] * 3
+        assert layer.running_var.tolist() == [1] * 3

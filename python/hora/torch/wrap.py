@@ -19,6 +19,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.objects import allgather_object, broadcast_object, broadcast_plain
 from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.optimizer import BackwardReducingOptimizer
+from hora.torch.optimizer.backward.running_statistics import RunningStatistics
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import default_names, parameters_of
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE
@@ -31,7 +32,11 @@ __all__ = ["wrap_optimizer"]
 
 
 def wrap_optimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, **options: Any
+    optimizer: torch.optim.Optimizer,
+    model: nn.Module,
+    *,
+    average_running_stats: bool = True,
+    **options: Any,
 ) -> DistributedOptimizer:
     """Returns an optimizer with which the ranks train like one process on all their batches.
 
@@ -50,6 +55,9 @@ def wrap_optimizer(
     Args:
         optimizer: The optimizer to wrap. It may hold a part of the model, and further parameters.
         model: The module that it trains. Pass several as ``torch.nn.ModuleList([a, b])``.
+        average_running_stats: Whether ``step()`` averages the running statistics of the model's
+            ``BatchNorm`` and ``InstanceNorm`` layers over the ranks, with the weights of the
+            gradients. With False, each rank keeps its own. Must be equal on all ranks.
         **options: The options of ``DistributedOptimizer``. ``op`` must be Average, and
             ``algorithm`` must average the gradients, as ``AllReduce`` and ``ShardedUpdate`` do.
 
@@ -63,6 +71,8 @@ def wrap_optimizer(
     named: dict[str, torch.Tensor] = dict(model.named_parameters())
     named |= _parameters_outside(optimizer, named.values())
     wrapped = BackwardReducingOptimizer(optimizer, named.items(), **options)
+    if average_running_stats:
+        wrapped._statistics = RunningStatistics.of(model)
     process_set = wrapped.process_set
     if not process_set.included():
         return wrapped
@@ -93,6 +103,7 @@ def _check_arguments(model: object, options: dict[str, Any]) -> None:
         "optimizer",
         "named_parameters",
     }
+    known.add("average_running_stats")
     if unknown := min(options.keys() - known, default=None):
         close = get_close_matches(unknown, known, n=1)
         hint = f"Did you mean '{close[0]}'?" if close else f"Use one of: {', '.join(sorted(known))}"

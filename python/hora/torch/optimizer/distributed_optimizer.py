@@ -596,6 +596,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if replaced:
             reducer.claim()
             self._strategy.parameters_exchanged(replaced)
+            self._on_new_parameters()
         if new:
             self._add_parameters([f"added.{len(previous) + i}" for i in range(len(new))], new)
 
@@ -605,6 +606,10 @@ class DistributedOptimizer(WrappedOptimizer):
             self._reducer.add(name, parameter)
         self._strategy.parameters_added(range(before, before + len(names)))
         self._reducer.claim()
+        self._on_new_parameters()
+
+    def _on_new_parameters(self) -> None:
+        """Lets a subclass act after parameters were added or replaced."""
 
     def _require_gradients(self, feature: str) -> None:
         if self._strategy.frees_gradients:

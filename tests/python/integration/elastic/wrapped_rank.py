@@ -18,6 +18,7 @@ STEPS = 4
 def build(seed):
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(4, 4), nn.LazyLinear(4), nn.Linear(4, 4))
+    model.observer = nn.InstanceNorm1d(1, track_running_stats=True)  # averages over the samples
     return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=0.1)
 
 
@@ -28,7 +29,8 @@ def batch(step):
 def train_step(model, optimizer, inputs, hook=lambda _: None):
     hidden = model[0](inputs)
     hidden.register_hook(hook)
-    model[1](hidden).square().mean().backward()  # the last layer is unused
+    model.observer(hidden.detach()[:, None])
+    model[1](hidden).square().mean().backward()  # the third layer is unused
     nn.utils.clip_grad_norm_(model.parameters(), 0.1)
     optimizer.step()
     optimizer.zero_grad()
@@ -52,9 +54,9 @@ hvd.init()
 for stage in range(2):
     model, optimizer = build(hvd.rank())
     optimizer = hvd.wrap_optimizer(optimizer, model, overlap=True)
-    model(batch(0))
+    model[:2](batch(0))
     expected, reference = build(0)
-    expected(batch(0))
+    expected[:2](batch(0))
     if not Path(sys.argv[1], f"died in stage {stage}").exists():  # all ranks have made the call
         torch.testing.assert_close(model.state_dict(), expected.state_dict())
     if stage == 0:

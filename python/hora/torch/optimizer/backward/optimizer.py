@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import wraps
 from typing import Any
 
 import torch
@@ -16,6 +17,7 @@ from hora.errors import UsageError
 from hora.torch.optimizer.backward import passes as backward_passes
 from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
+from hora.torch.optimizer.backward.running_statistics import RunningStatistics
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
@@ -50,12 +52,14 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     _public_call = "wrap_optimizer"
     _progress: _Progress
     _extra: ExtraGradients
+    _statistics: RunningStatistics
     _has_missed_pass: bool  # this rank had no data, and got the last result only in step()
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> None:
         super()._wrap(optimizer)
         self._progress = _Progress()
         self._extra = ExtraGradients()
+        self._statistics = RunningStatistics([])
         self._has_missed_pass = False
 
     def _select_strategy(
@@ -84,6 +88,9 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     ) -> None:
         super()._build(names, settings, strategy, prefix)
         backward_passes.observe(self)
+
+    def _on_new_parameters(self) -> None:
+        self._statistics.search_again()
 
     # --- the backward pass -----------------------------------------------------------------------
 
@@ -144,6 +151,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
             super()._finish_reduction(place, for_step=for_step)
             return
         self._step_guard.mark_used()
+        self._sync_param_groups()  # as a pass does, so that all ranks find the same new layers
         rounds.reduce_in_call(self, place, for_step)
         if place >= Place.SCALER:  # the gradients are being applied
             self._progress.count = 0
@@ -162,7 +170,16 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         if "step" in name:  # such as SAM's second_step, which replaces step()
             self._reducer.feedback.drop_saved()
-        return super()._guard_method(name, method)
+        guarded = super()._guard_method(name, method)
+        if name != "second_step" or not self._is_member:
+            return guarded
+
+        @wraps(method)
+        def second_step(*args: Any, **kwargs: Any) -> Any:
+            self._statistics.average(self._reducer, self.process_set)
+            return guarded(*args, **kwargs)
+
+        return second_step
 
     # --- the script's calls ----------------------------------------------------------------------
 
@@ -230,11 +247,15 @@ class BackwardReducingOptimizer(DistributedOptimizer):
 
     def __getstate__(self) -> dict[str, Any]:
         others = self._extra.other_parameters.items()
-        return super().__getstate__() | {"others": {n: p for n, p in others if p.requires_grad}}
+        return super().__getstate__() | {
+            "others": {n: p for n, p in others if p.requires_grad},
+            "normalization": self._statistics.layers,
+        }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
         self._extra.other_parameters = state["others"]
+        self._statistics = RunningStatistics(state.get("normalization", []))  # 0.6 has none
 
 
 def _is_dense_value(gradient: torch.Tensor | None) -> bool:

@@ -17,17 +17,18 @@ from hora import _core
 from hora._internal.message_text import ranks_text
 from hora.core.ops import GRADIENT_PRIORITY, reset_count
 from hora.diagnosis.advice import BACKWARD_PASS_REMEDY
-from hora.errors import HoraError, UsageError
+from hora.errors import HoraError, MismatchError, UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.barriers import after_join_hooks
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
+from hora.torch.optimizer.backward.running_statistics import MISMATCH_REMEDY, RunningStatistics
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.replica_check import allreduce_max
 
 _NAME = "wrap_optimizer.gradients"
-_FORMAT = Struct("<BII")  # the flags; the checksum of the optimizers' numbers, and its complement
+_FORMAT = Struct("<HII")  # the flags; the checksum of the optimizers' numbers, and its complement
 
 
 class Member(Protocol):
@@ -35,6 +36,7 @@ class Member(Protocol):
 
     _reducer: GradientReducer
     _extra: ExtraGradients
+    _statistics: RunningStatistics
     _set_id: int
     _has_missed_pass: bool
 
@@ -61,6 +63,10 @@ class _Flag:
     HAS_EXTRA = 1 << 2  # it has ExtraGradients
     HAS_SEVERAL = 1 << 3  # it has several optimizers
     DIFFERENT = 1 << 4  # only in a result: the ranks propose different optimizers
+    BEFORE_STEP = 1 << 8  # the rank is not yet in a call that averages the running statistics
+    HAS_STATISTICS = 1 << 9  # it is, and has started their exchange
+    LACKS_STATISTICS = 1 << 10  # it is, and has none
+    STALE_STATISTICS = 1 << 11  # an earlier call has started the exchange
 
 
 class _Vote:
@@ -94,6 +100,7 @@ class _Rounds:
             numbers = sorted({*required, *self._with_earlier_passes(proposed)})
             selected = [self.members[number] for number in numbers]
         try:
+            own |= _start_statistics(caller, place)
             vote = _Vote(caller._set_id, own, numbers)
             # A single optimizer needs no selection, so its own vote is sent together with this one.
             if self.single_in != reset_count():
@@ -108,6 +115,7 @@ class _Rounds:
             self.single_in = None if combined & _Flag.HAS_SEVERAL else reset_count()
             for member in selected if combined & _Flag.HAS_EXTRA else ():
                 member._extra.reduce(member._reducer, member.process_set)
+            _finish_statistics(caller, own, combined)
         except HoraError as failure:
             if not isinstance(failure, UsageError):  # the reductions in flight have failed too
                 for member in proposed:
@@ -192,6 +200,7 @@ def reduce_after_pass(due: list[Member]) -> None:
 def reduce_in_call(member: Member, place: Place, for_step: bool) -> None:
     """Takes part in rounds until all ranks have ended their passes and reached ``place``."""
     rounds = _rounds_of(member._set_id)
+    member._statistics.begin_call()
     while rounds.run([member], place, for_step) or not member._reducer.arrived:
         pass
 
@@ -217,6 +226,29 @@ def _reduce_each(
     return next(iter(errors), None)
 
 
+def _start_statistics(member: Member, place: Place | None) -> int:
+    """Starts the exchange of the running statistics if it is due, and returns the vote's flags."""
+    if place is None or place < Place.SCALER:  # a GradScaler may skip step()
+        return _Flag.BEFORE_STEP
+    if not member._statistics.start(member._reducer, member.process_set):
+        return _Flag.LACKS_STATISTICS
+    return _Flag.HAS_STATISTICS | (_Flag.STALE_STATISTICS if member._statistics.is_stale else 0)
+
+
+def _finish_statistics(member: Member, own: int, combined: int) -> None:
+    """Ends the exchange if all ranks have started it. Otherwise it stays in flight."""
+    if combined & (_Flag.BEFORE_STEP | _Flag.DIFFERENT) or not combined & _Flag.HAS_STATISTICS:
+        return
+    if combined & _Flag.LACKS_STATISTICS:
+        lacking = _ranks_where(bool(own & _Flag.LACKS_STATISTICS), member.process_set)
+        raise MismatchError(
+            f"step(): the other ranks average running statistics, but there are none to average on "
+            f"{lacking}. {MISMATCH_REMEDY}"
+        )
+    is_any_stale = bool(combined & _Flag.STALE_STATISTICS)
+    member._statistics.finish(member._reducer, member.process_set, is_any_stale=is_any_stale)
+
+
 def _unmatched_pass_error(own: int, process_set: ProcessSet) -> UsageError:
     ahead = _ranks_where(bool(own & _Flag.IN_PASS), process_set)
     behind = _ranks_where(bool(own & _Flag.PAST_PASSES), process_set)
@@ -234,6 +266,8 @@ def _ranks_where(condition: bool, process_set: ProcessSet) -> str:
 
 def _after_join(set_id: int) -> None:
     _rounds_of(set_id).single_in = None  # this rank may have missed the round that changed it
+    for member in _rounds_of(set_id).members.values():
+        member._statistics.forget()  # the join has completed it
 
 
 after_join_hooks.append(_after_join)
