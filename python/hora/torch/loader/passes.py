@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from hora.core.ops import reset_count
-from hora.process_sets import ProcessSet
+from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.loader.batch_stream import BatchStream, Position, checksum_of
 
 
@@ -48,7 +48,7 @@ class Pass:
         self.stream = stream
         self.group = reset_count()
         self.is_left = False
-        self._place = process_set.rank(), process_set.size()
+        self._place = rank_in_set(process_set)
         self._loading: deque[Part] = deque()
         self._latest: Part | None = None
 

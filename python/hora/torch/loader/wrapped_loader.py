@@ -139,7 +139,8 @@ class WrappedLoader(DataLoader[T_co]):
         name, process_set = f"{self._name}.gather", self._process_set
         end = None if self.part_size else 0
         if isinstance(rows, torch.Tensor):
-            return allgather(torch.atleast_1d(rows.detach())[:end], name, process_set)
+            tensor = rows.detach() if rows.ndim else rows.detach()[None]
+            return allgather(tensor[:end], name, process_set)
         if isinstance(rows, (numpy.ndarray, numpy.generic)):
             arrays = allgather_object(numpy.atleast_1d(rows)[:end], name, process_set)
             return numpy.concatenate(arrays)
@@ -219,12 +220,11 @@ class WrappedLoader(DataLoader[T_co]):
                 "has no part of a batch. Iterate the loader only if process_set.included()"
             )
         stream = BatchStream(self._original, self._name, process_set, loaded or Position())
-        if self._checked_in != reset_count() and process_set.size() > 1:
-            self._checked_in = reset_count()
-            self._draw_check = DrawCheck(self._name, process_set)
-            stream.dataset_digest = dataset_digest(self.dataset)
-        elif self._checked_in != reset_count():
-            self._draw_check = None
+        if self._checked_in != reset_count():
+            self._checked_in, self._draw_check = reset_count(), None
+            if len(process_set.ranks) > 1:
+                self._draw_check = DrawCheck(self._name, process_set)
+                stream.dataset_digest = dataset_digest(self.dataset)
         return stream
 
     def _on_batch(self, part: Part) -> None:
