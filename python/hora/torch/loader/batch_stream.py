@@ -72,6 +72,7 @@ class BatchStream:
         self._loader = loader
         self._name = name
         self._process_set = process_set
+        self._is_resumed = bool(position.states)
         self._is_root = process_set.rank() == 0
         self._generators = GLOBAL_GENERATORS | own_generators(loader)
         self._sampler: Iterator[Any] | None = None
@@ -112,7 +113,7 @@ class BatchStream:
         position = self.position
         with DrawCheck.ignoring_draws():
             self._length = _length_if_end_draws(self._loader)
-            batches, count = self._resume() if position.yielded else self._begin()
+            batches, count = self._resume() if self._is_resumed else self._begin()
         start = None
         if self._is_root:
             progress = position.states, position.read, position.yielded, position.checksum
@@ -142,11 +143,13 @@ class BatchStream:
         with preserving_states(self._generators):
             set_states(self._generators, position.states[0])
             self._sampler = iter(self._loader._index_sampler)
-            set_states(self._generators, position.states[1])
-            last = itertools.islice(self._sampler, position.yielded - 1, position.yielded)
+            set_states(self._generators, position.states[-1])
+            last = itertools.islice(self._sampler, max(position.yielded - 1, 0), position.yielded)
             checksums = [checksum_of(self._keys(batch)) for batch in last]
             batches = self._read(read - position.yielded)
-        if self._is_root and checksums != [position.checksum]:
+        if not read:  # the script had only called iter()
+            return self._begin()
+        if self._is_root and position.yielded and checksums != [position.checksum]:
             warn(
                 "wrap_loader: cannot restore the sampler's order, so the pass continues after "
                 f"batch {position.yielded} of another order, and samples may be skipped or "

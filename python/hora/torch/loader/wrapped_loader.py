@@ -16,16 +16,16 @@ from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter, reset_count
 from hora.data.dataset_digest import dataset_digest
 from hora.errors import UsageError
-from hora.process_sets import ProcessSet, global_process_set
+from hora.process_sets import ProcessSet
 from hora.torch.loader.arguments import check_loader, checked_optimizers
 from hora.torch.loader.batch_stream import BatchStream, Position
 from hora.torch.loader.draw_check import DrawCheck
 from hora.torch.loader.generators import get_states, own_generators, set_states
+from hora.torch.loader.part_weights import PartWeights
 from hora.torch.loader.passes import Part, PartSampler, Pass
 from hora.torch.loader.worker_seeds import seeding_workers
 from hora.torch.objects import allgather_object
 from hora.torch.operations.gather_scatter import allgather
-from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 
 __all__ = ["WrappedLoader", "wrap_loader"]
 
@@ -83,7 +83,7 @@ class WrappedLoader(DataLoader[T_co]):
         runtime.rank()  # raises before init()
         vars(self).update(vars(loader), _iterator=None, in_order=True)
         self._original: DataLoader[T_co] = loader
-        self._optimizers: list[DistributedOptimizer] = checked_optimizers(optimizers)
+        self._weights = PartWeights(checked_optimizers(optimizers))
         self._name = f"wrap_loader.{_loaders.next(self._process_set.process_set_id or 0)}"
         self._parts = PartSampler(loader)
         self._checked_in = -1  # the group in which the datasets were compared
@@ -117,7 +117,7 @@ class WrappedLoader(DataLoader[T_co]):
 
     @property
     def _process_set(self) -> ProcessSet:
-        return self._optimizers[0].process_set if self._optimizers else global_process_set
+        return self._weights.process_set
 
     @overload
     def gather(self, rows: torch.Tensor) -> torch.Tensor: ...
@@ -180,11 +180,12 @@ class WrappedLoader(DataLoader[T_co]):
         position, is_exhausted = self._loaded, self._is_loaded_exhausted
         if (current := self._pass) is not None:
             is_exhausted = current.is_exhausted()
-            is_resumed = not current.is_left or (resumes_left_pass and not is_exhausted)
-            position = current.position() if is_resumed else None
+            position = current.position()
+            if current.is_left and (is_exhausted or not (resumes_left_pass and position.yielded)):
+                position = None
         return {
             "passes": self._passes,
-            "position": asdict(position) if position and position.yielded else None,
+            "position": asdict(position) if position and position.states else None,
             "is_exhausted": is_exhausted,
             "generators": get_states(own_generators(self._original)),
         }
@@ -230,16 +231,14 @@ class WrappedLoader(DataLoader[T_co]):
     def _on_batch(self, part: Part) -> None:
         self._has_batch = True
         self.part_size = part.size
-        for optimizer in self._optimizers:
-            optimizer._set_part_size(None if part.is_equal else part.size)
+        self._weights.set(None if part.is_equal else part.size)
         if self._draw_check is not None:
             self._draw_check.count_batch()
 
     def _on_end(self, ended: Pass) -> None:
         if self._pass is ended:
             self._pass = None
-        for optimizer in self._optimizers:
-            optimizer._set_part_size(None)
+        self._weights.set(None)
         if self._draw_check is not None:
             self._draw_check.finish()
 

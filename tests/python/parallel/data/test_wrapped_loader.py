@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import io
 import itertools
 import random
@@ -298,6 +299,23 @@ def test_weight_of_the_script_stays_for_later_batches(hvd):
     assert [optimizer._reducer.weight for _ in loader] == [0.5, 0.5]
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("has_new_model", [False, True])
+def test_replaced_optimizer_causes_a_warning_until_the_loader_is_wrapped_again(hvd, has_new_model):
+    model = nn.Linear(1, 1)
+    optimizers = [hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model)]
+    loader = hvd.wrap_loader(DataLoader(range(hvd.size() + 1), 9), *optimizers)
+    if has_new_model:
+        model, optimizers = nn.Linear(1, 1), []
+        gc.collect()
+    optimizers.append(hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model))
+    with pytest.warns(RuntimeWarning, match="has replaced the optimizer"):
+        list(loader)
+    with warnings_of_all_ranks(hvd) as messages:
+        list(hvd.wrap_loader(loader, optimizers[-1]))
+    assert not messages
+
+
 @pytest.mark.depends_on_size
 def test_accumulation_without_communication_raises_no_error(hvd):
     model = nn.Linear(1, 1)
@@ -397,7 +415,7 @@ def test_order_that_cannot_be_restored_causes_a_warning(hvd):
     assert len(messages) == 1 and "cannot restore the sampler's order" in messages[0]
 
 
-@pytest.mark.parametrize("kind", ["shuffled", "own generator", "persistent workers"])
+@pytest.mark.parametrize("kind", ["shuffled", "own generator", "no length", "persistent workers"])
 def test_torch_state_returns_to_the_batches_of_the_original(hvd, kind):
     seed_all()
     original = LOADERS[kind]()
@@ -413,6 +431,9 @@ def test_torch_state_returns_to_the_batches_of_the_original(hvd, kind):
     read(loader, 3)
     state.restore()
     batches = iter(loader)
+    state.commit()  # before the first batch
+    next(batches)
+    state.restore()
     assert loader.gather(next(batches)).tolist() == expected[1][0]
     state.commit()
     next(batches)
