@@ -15,7 +15,7 @@ from hora import runtime
 from hora._internal.script_warnings import warn
 from hora.core.ops import reset_count
 from hora.elastic.state import wait_for_device
-from hora.errors import UsageError
+from hora.errors import HostsUpdatedInterrupt, UsageError
 from hora.frameworks.objects import allreduce_max
 from hora.membership import detect
 from hora.torch.elastic.distributed.fsdp import find_layouts
@@ -207,6 +207,15 @@ class TorchState(ObjectState):
         finally:
             self._agreement = None
         self._is_saved = False
+
+    def check_host_updates(self) -> None:
+        """Raises ``HostsUpdatedInterrupt`` on all ranks when another process waits to join."""
+        try:
+            super().check_host_updates()
+        except HostsUpdatedInterrupt:
+            for entry in self._contents.entries():
+                entry.before_interrupt()
+            raise
 
     def _agree(self, new_commits: int) -> _Agreement | None:
         """Prepares a save on all ranks. Returns None if they save separately, as during a join."""

@@ -442,6 +442,23 @@ def test_torch_state_returns_to_the_batches_of_the_original(hvd, kind):
     assert read(loader) == expected[2]
 
 
+@pytest.mark.parametrize(("count", "is_inside"), [(3, True), (15, True), (3, False), (15, False)])
+def test_interrupt_for_a_new_rank_resumes_only_a_running_pass(hvd, monkeypatch, count, is_inside):
+    interrupt = mock.Mock(side_effect=hvd.HostsUpdatedInterrupt)
+    monkeypatch.setattr(hvd.elastic.ObjectState, "check_host_updates", interrupt)
+    loader = hvd.wrap_loader(LOADERS["shuffled"]())
+    state = hvd.elastic.TorchState(loader=loader)
+    try:
+        for step, _ in enumerate(itertools.islice(loader, count), 1):
+            if is_inside and step == count:
+                state.check_host_updates()
+        state.check_host_updates()
+    except hvd.HostsUpdatedInterrupt:
+        state.save()  # as hvd.elastic.run does
+    state.restore()
+    assert len(read(loader)) == (15 - count if is_inside else 15)
+
+
 def test_state_of_another_loader_is_rejected(hvd):
     with pytest.raises(hvd.UsageError, match="not that of a wrapped loader"):
         hvd.wrap_loader(DataLoader(SAMPLES)).load_state_dict({"epoch": 1, "seed": 0})

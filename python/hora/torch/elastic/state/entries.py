@@ -91,6 +91,9 @@ class Entry:
         """Copies the root's values that must be equal on all ranks of a resized group."""
         self.load(*share(self.capture))
 
+    def before_interrupt(self) -> None:
+        """Runs before ``HostsUpdatedInterrupt`` ends the script's loops, and the state is saved."""
+
     def after_sync(self) -> None:
         """Prepares the first step in a group. Collective."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from hora.torch.elastic.state.entries import Entry, Extra, PerRankEntry
@@ -16,12 +15,13 @@ class WrappedLoaderEntry(Entry):
     types = WrappedLoader
 
     def capture(self) -> tuple[Any, Extra]:
-        """Returns the position. A pass that the script has left is saved as finished.
-
-        The exception is a pass that the current exception has interrupted.
-        """
-        state = self.value._state(resumes_left_pass=sys.exc_info()[0] is not None)
+        """Returns the position. A pass that the script has left is saved as finished."""
+        state = self.value._state(resumes_left_pass=False)
         return state | {"is_exhausted": False}, {}  # the script expects the end of the pass
+
+    def before_interrupt(self) -> None:
+        """Keeps the position, because the exception would look like a ``break``."""
+        self.load(*self.capture())
 
 
 class _GlobalGeneratorEntry(PerRankEntry):
