@@ -120,3 +120,20 @@ def test_gathered_output_is_not_reused_while_its_stream_reads_it(hvd):
             del gathered
     torch.cuda.synchronize()
     assert [each.item() for each in sums] == [hvd.size() * len(operand)] * 4
+
+
+@pytest.mark.ranks(2)
+def test_broadcast_of_many_tensors_leaves_no_large_buffer(hvd, simulator):
+    def bytes_outside_pytorch() -> int:
+        free, capacity = torch.cuda.mem_get_info()
+        return capacity - free - torch.cuda.memory_reserved()
+
+    hvd.shutdown()  # frees the fusion buffer
+    hvd.init()
+    torch.manual_seed(0)
+    expected = [torch.randn(count) for count in (3, *[ELEMENTS + 1] * 8, 0, 7)]
+    tensors = [each.cuda() * hvd.rank() for each in expected]
+    before = bytes_outside_pytorch()
+    hvd.broadcast_parameters(tensors, root_rank=1)
+    assert all(torch.equal(a.cpu(), b) for a, b in zip(tensors, expected, strict=True))
+    assert bytes_outside_pytorch() - before <= 12 << 20  # a chunk, and the buffers that it replaced

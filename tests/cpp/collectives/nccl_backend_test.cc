@@ -1,4 +1,6 @@
 // Tests NcclBackend over the fake NCCL: conformance, stream order and device memory.
+#include <algorithm>
+#include <numeric>
 #include <thread>
 
 #include "collectives/nccl_ranks.h"
@@ -44,6 +46,24 @@ OpParams OnDevice(DType dtype, ReduceOp op, double prescale = 1) {
   OpParams params = Params(dtype, op, prescale);
   params.device.type = DeviceType::kCuda;
   return params;
+}
+
+TEST(NcclBackend, FusedBroadcastSpansSeveralChunks) {
+  NcclRanks group(2);
+  std::vector<std::uint32_t> expected((9 << 18) + 3);
+  std::iota(expected.begin(), expected.end(), 0u);
+  group.RunOk([&](int rank, CollectiveBackend& backend) {
+    std::vector<std::uint32_t> values = expected;
+    if (rank != 1) std::ranges::fill(values, 0u);
+    const std::span<std::byte> bytes = std::as_writable_bytes(std::span(values));
+    const ByteStream tensors(
+        {bytes.first(12), bytes.subspan(12, 5 << 20), bytes.subspan(12 + (5 << 20))});
+    CollectiveCall call = BroadcastCall(1, 2, tensors, tensors);
+    call.fused = true;
+    Status status = backend.Execute(call);
+    EXPECT_TRUE(values == expected) << "rank " << rank;
+    return status;
+  });
 }
 
 TEST(NcclBackend, RejectsUnsupportedReductions) {

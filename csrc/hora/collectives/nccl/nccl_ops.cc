@@ -16,6 +16,10 @@ using nccl::Comm;
 
 constexpr nccl::DataType kByteType = nccl::DataType::kUint8;
 
+// A fused broadcast is packed in chunks of this size. The fusion buffer never shrinks, and the
+// broadcast of a model can be far larger than the reductions of its training.
+constexpr std::uint64_t kBroadcastChunkBytes = 4 << 20;
+
 bool IsScaled(const ElementCopy& element) { return element.scale != 1.0 || element.divisor != 1; }
 
 // Accumulates results, keeping the first error.
@@ -25,6 +29,13 @@ void Accumulate(nccl::Result& all, nccl::Result result) {
 
 bool AreEqual(const std::vector<std::uint64_t>& bytes) {
   return std::adjacent_find(bytes.begin(), bytes.end(), std::not_equal_to<>()) == bytes.end();
+}
+
+ByteStream SliceOf(ByteStream& stream, std::uint64_t offset, std::uint64_t count) {
+  std::vector<std::span<std::byte>> segments;
+  stream.ForEachSegment(offset, count,
+                        [&](std::span<std::byte> each) { segments.push_back(each); });
+  return ByteStream(std::move(segments));
 }
 
 // Rounds up to 256 bytes, because kernels are faster on aligned addresses.
@@ -325,23 +336,30 @@ Status NcclOps::Allgather() {
 
 Status NcclOps::Broadcast() {
   const std::uint64_t bytes = call_.bytes_per_rank[0];
-  if (bytes == 0) return Status::Ok();
   const int root = call_.params.root_rank;
   const bool is_root = communicator_->options().rank == root;
   // NCCL broadcasts in place from the root's input, so the root copies its own output.
-  std::vector<ByteStream>& streams = is_root ? call_.inputs : call_.outputs;
-  std::byte* const direct = DirectPointer(streams[0], bytes, 1);
-  const Result<std::byte*> memory = direct != nullptr ? direct : ReserveScratch(bytes);
+  ByteStream& tensors = is_root ? call_.inputs[0] : call_.outputs[0];
+  // A single tensor is not divided, because some ranks may pass it to NCCL directly.
+  const std::uint64_t chunk_bytes = call_.fused ? std::min(bytes, kBroadcastChunkBytes) : bytes;
+  if (chunk_bytes == 0) return Status::Ok();
+  std::byte* const direct = DirectPointer(tensors, bytes, 1);
+  const Result<std::byte*> memory = direct != nullptr ? direct : ReserveScratch(chunk_bytes);
   if (!memory) return memory.error();
   std::byte* const data = *memory;
-  Status status = is_root && direct == nullptr ? Pack(streams, data, ByteCopy()) : Status::Ok();
-  if (!status.ok()) return status;
-  status = communicator_->Enqueue("broadcast", [&](const Api& api, Comm comm) {
-    return api.broadcast(data, data, bytes, kByteType, root, comm, call_.stream.native);
-  });
-  if (!status.ok()) return status;
-  if (is_root) return Copy(call_.inputs[0], call_.outputs[0], ByteCopy());
-  return direct != nullptr ? Status::Ok() : Unpack(data, streams, ByteCopy());
+  for (std::uint64_t offset = 0; offset < bytes; offset += chunk_bytes) {
+    const std::uint64_t count = std::min(chunk_bytes, bytes - offset);
+    ByteStream chunk = SliceOf(tensors, offset, count);
+    ByteStream packed({std::span(data, count)});
+    Status status = is_root ? Copy(chunk, packed, ByteCopy()) : Status::Ok();
+    if (!status.ok()) return status;
+    status = communicator_->Enqueue("broadcast", [&](const Api& api, Comm comm) {
+      return api.broadcast(data, data, count, kByteType, root, comm, call_.stream.native);
+    });
+    if (status.ok() && !is_root) status = Copy(packed, chunk, ByteCopy());
+    if (!status.ok()) return status;
+  }
+  return is_root ? Copy(call_.inputs[0], call_.outputs[0], ByteCopy()) : Status::Ok();
 }
 
 Status NcclOps::Alltoall() {
