@@ -72,6 +72,7 @@ def test_group_between_hosts_stages_on_all_ranks_if_two_share_a_gpu():
     script = "torch.cuda.set_device(0); assert not uses_only_nccl()"
     result = run(ON_TWO_HOSTS + script, "horarun", "-np", "3", CUDA_SIMULATOR_DEVICES="1")
     assert result.returncode == 0 and "share a GPU" in result.stderr, result.stderr
+    assert "call hvd.set_device()" in result.stderr
 
 
 def test_nccl_starts_on_a_stack_of_8_mib_if_the_default_is_smaller():

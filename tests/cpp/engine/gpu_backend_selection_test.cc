@@ -23,6 +23,12 @@ Result<GpuBackendSelection> Select(const std::vector<GpuCapabilities>& all_caps,
   return SelectGpuBackend(all_caps, global_ranks, HostLayout(std::move(hosts)), flat);
 }
 
+std::string SharedGpuText(const std::string& ranks) {
+  return ranks +
+         " share a GPU. To give each rank its own GPU, call hvd.set_device() before the script "
+         "uses CUDA, and start at most one rank per GPU";
+}
+
 void ExpectStaged(const Result<GpuBackendSelection>& selection,
                   const std::string& fallback_reason) {
   ASSERT_TRUE(selection) << selection.error().ToString();
@@ -53,7 +59,7 @@ TEST(GpuBackendSelection, SelectsNcclIfEveryRankHasItsOwnGpu) {
 TEST(GpuBackendSelection, PreferredNcclSpansHostsAndFallsBackToStaging) {
   const GpuCapabilities first = CapsOf(0, "prefer-nccl"), second = CapsOf(1, "prefer-nccl");
   EXPECT_EQ(Select({first, second}, {1, 1}).value().backend, GpuBackend::kNccl);
-  ExpectStaged(Select({first, first, second}, {2, 1}), "ranks 0-1 share a GPU");
+  ExpectStaged(Select({first, first, second}, {2, 1}), SharedGpuText("ranks 0-1"));
 }
 
 TEST(GpuBackendSelection, StagesIfRequested) {
@@ -61,7 +67,7 @@ TEST(GpuBackendSelection, StagesIfRequested) {
 }
 
 TEST(GpuBackendSelection, StagesIfRanksShareAGpu) {
-  ExpectStaged(Select({CapsOf(0), CapsOf(1), CapsOf(0)}), "ranks 0, 2 share a GPU");
+  ExpectStaged(Select({CapsOf(0), CapsOf(1), CapsOf(0)}), SharedGpuText("ranks 0, 2"));
 }
 
 TEST(GpuBackendSelection, StagesIfNcclIsMissing) {
@@ -108,9 +114,10 @@ TEST(GpuBackendSelection, FailsIfARankHasNoGpu) {
 }
 
 TEST(GpuBackendSelection, FailsIfRequestedNcclIsUnusable) {
-  ExpectFailure(Select({CapsOf(0, "nccl"), CapsOf(0, "nccl")}), StatusCode::kResource,
-                "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: ranks 0-1 share a GPU. Set "
-                "HORA_GPU_BACKEND=auto to stage through host memory instead");
+  ExpectFailure(
+      Select({CapsOf(0, "nccl"), CapsOf(0, "nccl")}), StatusCode::kResource,
+      "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: " + SharedGpuText("ranks 0-1") +
+          ". Set HORA_GPU_BACKEND=auto to stage through host memory instead");
 }
 
 TEST(GpuBackendSelection, FailsIfRanksRequestDifferentBackends) {
@@ -120,7 +127,7 @@ TEST(GpuBackendSelection, FailsIfRanksRequestDifferentBackends) {
 }
 
 TEST(GpuBackendSelection, MessagesUseGlobalRanks) {
-  ExpectStaged(Select({CapsOf(0), CapsOf(0)}, {}, RankMap({3, 7})), "ranks 3, 7 share a GPU");
+  ExpectStaged(Select({CapsOf(0), CapsOf(0)}, {}, RankMap({3, 7})), SharedGpuText("ranks 3, 7"));
 }
 
 TEST(GpuCapabilities, RoundTripsThroughText) {

@@ -72,7 +72,11 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
                               const RankMap& global_ranks) {
   for (const auto& [uuid, ranks] :
        GroupRanksBy(all_caps, [](const auto& caps) { return caps.uuid; })) {
-    if (ranks.count() > 1) return fmt::format("{} share a GPU", RanksText(ranks, global_ranks));
+    if (ranks.count() == 1) continue;
+    return fmt::format(
+        "{} share a GPU. To give each rank its own GPU, call hvd.set_device() before the script "
+        "uses CUDA, and start at most one rank per GPU",
+        RanksText(ranks, global_ranks));
   }
   for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
     if (all_caps[rank].nccl_version != 0) continue;
