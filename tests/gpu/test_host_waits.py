@@ -212,3 +212,26 @@ def test_only_zeros_count_as_zero():
     dtypes = torch.float32, torch.bfloat16, torch.complex64
     tensors = [torch.tensor(row, dtype=dtype) for row in rows for dtype in dtypes]
     assert are_zero([each.cuda() for each in tensors]) == [not each.any() for each in tensors]
+
+
+@pytest.mark.parametrize("call", ["wrap_optimizer", "DistributedOptimizer"])
+@pytest.mark.parametrize("compression", ["bf16", "fp16"])
+def test_16_bit_compression_with_a_scaler_never_waits(hvd, simulator, call, compression):
+    model = network(2)
+    optimizer = getattr(hvd, call)(
+        torch.optim.AdamW(model.parameters(), fused=True),
+        model if call == "wrap_optimizer" else None,
+        compression=getattr(hvd.Compression, compression),
+        check_replicas=False,
+    )
+    optimizer.set_weight(1 + hvd.rank())
+    scaler = torch.amp.GradScaler(init_scale=16.0)
+
+    def step() -> None:
+        optimizer.zero_grad()
+        scaler.scale(model(torch.ones(8, device="cuda")).sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+
+    step()
+    assert [count_waits(simulator, step) for _ in range(2)] == [0, 0]

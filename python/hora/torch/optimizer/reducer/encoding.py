@@ -120,6 +120,11 @@ class GradientEncoding:
         return self._compression is not None or self.codec is not None
 
     @property
+    def may_use_codec(self) -> bool:
+        """Whether a gradient of this optimizer may have a codec, and thus a residual."""
+        return self.codec is not None or self._by_name is not None
+
+    @property
     def is_repeatable(self) -> bool:
         """Whether an encoding can be undone. A user-defined compressor may have state."""
         return self._compression in (None, Compression.fp16, Compression.bf16)
