@@ -14,6 +14,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
+from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
@@ -196,6 +197,22 @@ def convert_sync_batchnorm(
     """
     chosen = global_process_set if process_set is None else process_set
     return _convert_tree(module, chosen, {})
+
+
+def warn_of_local_layers(model: torch.nn.Module) -> None:
+    """Warns if the model trains a ``torch.nn.SyncBatchNorm`` without a process group."""
+    dist = torch.distributed
+    has_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+    for name, layer in () if has_group else model.named_modules():
+        if isinstance(layer, torch.nn.SyncBatchNorm) and layer.training:
+            warn(
+                f"wrap_optimizer: {repr(name) if name else 'the model'} is a "
+                "torch.nn.SyncBatchNorm, but torch.distributed has no process group with the other "
+                "ranks, so each rank normalizes its own batch. Call "
+                "model = hvd.convert_sync_batchnorm(model) before training",
+                RuntimeWarning,
+            )
+            return
 
 
 def _convert_tree(

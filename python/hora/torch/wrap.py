@@ -26,6 +26,7 @@ from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE
 from hora.torch.optimizer.replica_check import allreduce_max, digest_of
 from hora.torch.optimizer_state import load_optimizer_state
 from hora.torch.state import broadcast_parameters
+from hora.torch.sync_batch_norm import warn_of_local_layers
 from hora.torch_patches.dynamo import never_compile
 
 __all__ = ["wrap_optimizer"]
@@ -84,6 +85,9 @@ def wrap_optimizer(
     for path, module in model.named_modules():
         if any(map(is_lazy, _own_tensors(module, path).values())):
             _BroadcastOnFirstUse(module, path, process_set)
+    if process_set.size() > 1 and any(isinstance(m, nn.SyncBatchNorm) for m in model.modules()):
+        # The script may still convert or freeze the layers, or create the process group.
+        wrapped._first_step_check = partial(warn_of_local_layers, model)
     wrapped._step_guard.require_use(wrapped._reducer.hooked_parameters)
     return wrapped
 

@@ -319,3 +319,25 @@ def test_in_a_compiled_module(hvd):
     torch.testing.assert_close(compiled(input), module(input))
     for synced, reference in zip(compiled.parameters(), module.parameters(), strict=True):
         torch.testing.assert_close(synced.grad, reference.grad)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("case", ["unconverted", "converted later", "frozen later"])
+def test_wrap_optimizer_warns_once_about_pytorchs_layer_without_a_group(
+    hvd, case, recwarn, monkeypatch
+):
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: False)
+    model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.SyncBatchNorm(3))
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+    if case == "converted later":
+        model = hvd.convert_sync_batchnorm(model)
+    model[1].train(case != "frozen later")
+    for _ in range(2):
+        optimizer.zero_grad()
+        model(torch.randn(4, 3)).square().sum().backward()
+        optimizer.step()
+    messages = [str(each.message) for each in recwarn if each.category is RuntimeWarning]
+    assert len(messages) == (case == "unconverted")
+    for message in messages:
+        assert "'1' is a torch.nn.SyncBatchNorm" in message
+        assert "hvd.convert_sync_batchnorm(model)" in message

@@ -54,6 +54,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     _extra: ExtraGradients
     _statistics: RunningStatistics
     _has_missed_pass: bool  # this rank had no data, and got the last result only in step()
+    _first_step_check: Callable[[], None] | None
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> None:
         super()._wrap(optimizer)
@@ -61,6 +62,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         self._extra = ExtraGradients()
         self._statistics = RunningStatistics([])
         self._has_missed_pass = False
+        self._first_step_check = None
 
     def _select_strategy(
         self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
@@ -161,6 +163,9 @@ class BackwardReducingOptimizer(DistributedOptimizer):
                 f"set_weight() was called on rank {runtime.rank()} after backward() had averaged "
                 "the gradients. With wrap_optimizer, call it before the step's first backward pass"
             )
+        if (check := self._first_step_check) is not None:
+            self._first_step_check = None
+            check()
 
     def _reduce(self, place: Place, for_step: bool) -> bool:
         is_due = super()._reduce(place, for_step)
