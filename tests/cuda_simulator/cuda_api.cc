@@ -216,6 +216,7 @@ cudaError_t cudaMemGetInfo(std::size_t* free, std::size_t* total) {
     simulator.UseCurrentDevice();
     *total = kDeviceBytes;
     *free = kDeviceBytes - std::min(kDeviceBytes, allocated_device_bytes);
+    *free = std::min(*free, simulator.max_allocation_bytes);
   });
 }
 

@@ -123,4 +123,7 @@ def wait_all(handles: Iterable[Handle[Any]]) -> None:
         except HoraError as error:
             first = first or error
     if first is not None:
-        raise first
+        try:
+            raise first
+        finally:
+            del first  # a reference cycle would keep the tensors of the callers alive

@@ -8,6 +8,7 @@ import statistics
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -50,7 +51,8 @@ class ResidualGuard:
         for part in reduced:
             if part is not None and not part.is_sparse:
                 dtype = torch.promote_types(part.dtype, torch.float32)
-                self._parts.append(torch.linalg.vector_norm(part.detach(), dtype=dtype))
+                with suppress(torch.cuda.OutOfMemoryError):  # other ranks would wait for this one
+                    self._parts.append(torch.linalg.vector_norm(part.detach(), dtype=dtype))
 
     def poll(self) -> bool:
         """Returns whether to discard the residuals. Call it before each reduction starts."""

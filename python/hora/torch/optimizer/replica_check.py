@@ -10,6 +10,7 @@ from numbers import Real
 from typing import Any
 
 import torch
+from torch.cuda import OutOfMemoryError
 from torch.nn.parameter import is_lazy
 
 from hora._internal.script_warnings import warn
@@ -24,6 +25,7 @@ from hora.torch.operations.tensor_lists import read_all
 
 NamedTensors = Sequence[tuple[str, torch.Tensor]]
 _UNKNOWN = 1 << 62  # exceeds every sum of checksums
+_OUT_OF_MEMORY = _UNKNOWN + 1
 
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 
@@ -73,14 +75,19 @@ class ReplicaCheck:
             if self._is_aligned and self.steps & (self.steps - 1):
                 return
             named = [(name, tensor) for name, tensor in replicas() if not is_lazy(tensor)]
-            self._pending = [name for name, _ in named], Checksums([tensor for _, tensor in named])
+            try:
+                self._pending = [name for name, _ in named], Checksums(each for _, each in named)
+            except OutOfMemoryError:  # all ranks omit this comparison
+                self.steps, *_ = self._maximum([self.steps, _OUT_OF_MEMORY, _OUT_OF_MEMORY])
+                self._is_aligned = True
+                return
         names, checksums = self._pending
         total = checksums.total(wait=self.steps <= 2 or not self._is_aligned)
         bounds = [_UNKNOWN] * 2 if total is None else [total, -total]
         self.steps, high, low = self._maximum([self.steps, *bounds])
         self._is_aligned = True
         self._pending = self._pending if high == _UNKNOWN else None
-        if high in (_UNKNOWN, -low):
+        if high in (_UNKNOWN, _OUT_OF_MEMORY, -low):
             return
         sums = checksums.tolist()
         order = sorted(range(len(names)), key=names.__getitem__)  # the same on all ranks
@@ -153,7 +160,10 @@ def verify_same_parameters(
     group_texts = sorted(f"[{', '.join(names)}]" for names in groups)
     lists = [texts, group_texts]
     for candidates in ([parameter for _, parameter in parameters], all_parameters):
-        fingerprints = _fingerprints(candidates) if len(candidates) <= _MAX_FINGERPRINTS else {}
+        try:
+            fingerprints = _fingerprints(candidates) if len(candidates) <= _MAX_FINGERPRINTS else {}
+        except OutOfMemoryError:  # the ranks then compare no values
+            fingerprints = {}
         lists += [[fingerprints.get(key, "") for _, key in local], sorted(fingerprints.values())]
     same_shapes, same_groups, *same = _are_same(op_name, lists, process_set)
     remedy = f"{_REMEDY}. {_NAMES_REMEDY}" if call == "DistributedOptimizer" else _REMEDY

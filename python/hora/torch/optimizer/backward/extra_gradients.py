@@ -8,8 +8,10 @@ import torch
 from torch.nn.parameter import is_lazy
 from torch.utils.hooks import RemovableHandle
 
+from hora.errors import MismatchError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.tensors import has_aliases
+from hora.torch.optimizer.reducer.memory_shortage import placeholder
 from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
@@ -54,7 +56,7 @@ class ExtraGradients:
 
     def are_present(self) -> bool:
         """Returns whether this rank has any such gradient."""
-        return bool(self._additions or (self.other_parameters and self._without_optimizer()))
+        return bool(self._additions or (self.other_parameters and self.without_optimizer()))
 
     def reduce(self, reducer: GradientReducer, process_set: ProcessSet) -> None:
         """Averages the gradients that any rank has. Collective; follows the reducer's reduction."""
@@ -63,11 +65,18 @@ class ExtraGradients:
         for parameter, mean in _average(held, additions, reducer, process_set, "repeated"):
             if parameter.grad is not None:
                 parameter.grad.data.add_(mean)  # a new version would look like the script's change
-        others = self._without_optimizer()
+        others = self.without_optimizer()
         for parameter, mean in _average(
             self.other_parameters, others, reducer, process_set, "other"
         ):
             parameter.grad = mean
+
+    def without_optimizer(self) -> dict[torch.Tensor, torch.Tensor]:
+        """Returns the gradients of the parameters that no distributed optimizer holds."""
+        trainable = (each for each in self.other_parameters.values() if each.requires_grad)
+        gradients = {each: each.grad for each in trainable if each.grad is not None}
+        hooked = GradientReducer.hooked_parameters() if gradients else ()
+        return {each: gradient for each, gradient in gradients.items() if each not in hooked}
 
     def _before_accumulation(
         self, reducer: GradientReducer, index: int, parameter: torch.Tensor, _: torch.Tensor
@@ -75,12 +84,6 @@ class ExtraGradients:
         if reducer.is_sent(index) and parameter not in self._in_flight:
             self._in_flight[parameter] = parameter.grad
             parameter.grad = None
-
-    def _without_optimizer(self) -> dict[torch.Tensor, torch.Tensor]:
-        trainable = (each for each in self.other_parameters.values() if each.requires_grad)
-        gradients = {each: each.grad for each in trainable if each.grad is not None}
-        hooked = GradientReducer.hooked_parameters() if gradients else ()
-        return {each: gradient for each, gradient in gradients.items() if each not in hooked}
 
 
 def _average(
@@ -98,14 +101,21 @@ def _average(
     own = [gradients.get(parameters[name]) for name in names]
     dimensions = [-1 if each is None else each.sparse_dim() for each in own]  # 0 if dense
     sparse_dims = dict(zip(names, allreduce_max(dimensions, process_set, prefix), strict=True))
-    operands = {
-        name: _operand(parameters[name], gradient)
-        for name, gradient in zip(names, own, strict=True)
-        if sparse_dims[name] >= 0
-    }
-    if operands:
-        named = ((f"{prefix}.{name}", operand) for name, operand in operands.items())
+    used = {name: each for name, each in zip(names, own, strict=True) if sparse_dims[name] >= 0}
+    if not used:
+        return []
+    try:
+        operands = {name: _operand(parameters[name], each) for name, each in used.items()}
+    except torch.cuda.OutOfMemoryError as error:
+        reducer.shortage.record(error)
+        operands = {name: placeholder() for name in used}
+    named = ((f"{prefix}.{name}", operand) for name, operand in operands.items())
+    try:
         reducer.start_combining(named, exact=True)()
+    except MismatchError:
+        reducer.shortage.raise_if_on_any_rank(reducer.prefix, has_mismatch=True)
+        raise
+    reducer.shortage.raise_if_on_any_rank(reducer.prefix, has_mismatch=False)
     return [
         (parameters[name], mean.to_sparse(sparse_dims[name]) if sparse_dims[name] else mean)
         for name, mean in operands.items()

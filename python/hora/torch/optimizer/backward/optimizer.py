@@ -172,6 +172,13 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         self._progress.is_weight_late &= not is_due
         return is_due
 
+    def _discard_gradients(self) -> None:
+        """Frees the gradients, of which only some are reduced, and undoes their effects."""
+        self._discard_step()
+        self._reducer.feedback.restore_all()
+        for parameter in *self._reducer.parameters, *self._extra.without_optimizer():
+            parameter.grad = None
+
     def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         if "step" in name:  # such as SAM's second_step, which replaces step()
             self._reducer.feedback.drop_saved()

@@ -120,8 +120,11 @@ def _end_after_error(reached: list[Observer], error: Exception) -> None:
     message = f"hora: backward() will raise this error once all ranks have ended the pass:\n{text}"
     timer = threading.Timer(_REPORT_AFTER_S, sys.stderr.write, [message])
     timer.start()
+    if isinstance(error, torch.cuda.OutOfMemoryError):
+        for observer in list(_observers):
+            observer._reducer.shortage.has_failed_pass = True
     try:
-        with suppress(HoraError):  # the script gets the first error
+        with suppress(HoraError, torch.cuda.OutOfMemoryError):  # the script gets the first error
             _end(reached)
     finally:
         timer.cancel()

@@ -23,6 +23,7 @@ from hora.torch.operations.barriers import after_join_hooks
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
 from hora.torch.optimizer.backward.running_statistics import MISMATCH_REMEDY, RunningStatistics
+from hora.torch.optimizer.reducer.memory_shortage import SharedOutOfMemoryError
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.replica_check import allreduce_max
@@ -51,6 +52,8 @@ class Member(Protocol):
     def _has_earlier_passes(self, most_per_step: int) -> bool: ...
 
     def _reduce_once(self, place: Place, for_step: bool) -> None: ...
+
+    def _discard_gradients(self) -> None: ...
 
     def _waiting(self) -> AbstractContextManager[None]: ...
 
@@ -116,6 +119,9 @@ class _Rounds:
             for member in selected if combined & _Flag.HAS_EXTRA else ():
                 member._extra.reduce(member._reducer, member.process_set)
             _finish_statistics(caller, own, combined)
+        except SharedOutOfMemoryError as failure:
+            vote.wait()
+            raise _after_shortage(selected, failure) from None
         except HoraError as failure:
             if not isinstance(failure, UsageError):  # the reductions in flight have failed too
                 for member in proposed:
@@ -214,7 +220,10 @@ def _rounds_of(set_id: int) -> _Rounds:
 def _reduce_each(
     members: list[Member], caller: Member, place: Place, for_step: bool
 ) -> Exception | None:
-    """Returns the first error, after all members, so that no gradient stays in flight."""
+    """Returns the first error, after all members, so that no gradient stays in flight.
+
+    It raises a ``SharedOutOfMemoryError`` instead, because that error ends the round.
+    """
     errors = []
     for member in members:
         if member._has_missed_pass:  # the other ranks may have clipped the result since
@@ -223,6 +232,9 @@ def _reduce_each(
             member._reduce_once(place, for_step and member is caller)
         except (HoraError, Warning) as error:
             errors.append(error)
+    for each in errors:
+        if isinstance(each, SharedOutOfMemoryError):
+            raise each
     return next(iter(errors), None)
 
 
@@ -247,6 +259,14 @@ def _finish_statistics(member: Member, own: int, combined: int) -> None:
         )
     is_any_stale = bool(combined & _Flag.STALE_STATISTICS)
     member._statistics.finish(member._reducer, member.process_set, is_any_stale=is_any_stale)
+
+
+def _after_shortage(members: list[Member], error: SharedOutOfMemoryError) -> Exception:
+    """Discards the gradients of the round, and returns the error for the script."""
+    for member in members:
+        member._discard_gradients()
+    error.__traceback__ = None  # its reference cycle would keep the autograd graph alive
+    return error.for_script()
 
 
 def _unmatched_pass_error(own: int, process_set: ProcessSet) -> UsageError:

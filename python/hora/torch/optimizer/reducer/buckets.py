@@ -45,7 +45,7 @@ def form_buckets(
     buckets: list[list[ParameterState]] = []
     unfilled: dict[tuple[Usage, torch.dtype], tuple[list[ParameterState], int]] = {}  # with bytes
     for state in sorted(order, key=order.__getitem__):
-        nbytes = _gradient_bytes(state)
+        nbytes = state.gradient_bytes
         if nbytes >= cap_bytes:
             buckets.append([state])
             continue
@@ -57,12 +57,8 @@ def form_buckets(
         if bucket_bytes + nbytes < cap_bytes:
             unfilled[kind] = bucket, bucket_bytes + nbytes
     # The first step starts the buckets in this order, so the fusion buffer need not grow again.
-    buckets.sort(key=lambda bucket: sum(map(_gradient_bytes, bucket)), reverse=True)
+    buckets.sort(key=lambda bucket: sum(each.gradient_bytes for each in bucket), reverse=True)
     return [sorted(bucket, key=_natural_order, reverse=True) for bucket in buckets]
-
-
-def _gradient_bytes(state: ParameterState) -> int:
-    return state.parameter.numel() * gradient_dtype(state.parameter).itemsize
 
 
 def _natural_order(state: ParameterState) -> tuple[list[str | int], str]:

@@ -108,6 +108,10 @@ class ErrorFeedback:
         if not self._saved:
             self.drop_saved()
 
+    def restore_all(self) -> None:
+        """Undoes all saved operations. All ranks must do so, because that changes ``sent``."""
+        self.restore(list(self._saved))
+
     def restore_residuals(self) -> None:
         """Undoes all saved operations, except for ``sent``, so that one rank may do so alone."""
         for name in self._saved:

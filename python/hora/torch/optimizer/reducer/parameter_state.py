@@ -34,6 +34,11 @@ class ParameterState:
         return self.parameter.requires_grad and not is_lazy(self.parameter)
 
     @property
+    def gradient_bytes(self) -> int:
+        """The size of a dense gradient."""
+        return self.parameter.numel() * gradient_dtype(self.parameter).itemsize
+
+    @property
     def group_members(self) -> list[ParameterState]:
         """The members of the parameter's group, or only the parameter."""
         return [self] if self.group is None else self.group.states

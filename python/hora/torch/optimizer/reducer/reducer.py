@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
+from torch.cuda import OutOfMemoryError
 
 from hora._core import Overlap
 from hora.codecs import Codec
@@ -90,6 +91,7 @@ class GradientReducer:
         matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
         arrived: Whether the last ``agree`` found all ranks at this rank's place, or further.
         feedback: The residuals of the codec.
+        shortage: Whether this rank lacks the memory for the reduction.
     """
 
     def __init__(
@@ -138,6 +140,7 @@ class GradientReducer:
         self._reductions = Reductions(
             self._tracked, encoding, self.feedback, keeps_layouts=not self._has_listener
         )
+        self.shortage = self._reductions.shortage
         self._results = KeptResults(self._tracked, self._step)
         self._buckets = BucketAgreement(self._tracked, self._reductions, encoding.process_set)
         self._voter = Voter(
@@ -516,6 +519,7 @@ class GradientReducer:
             raise diverged_gradients_error()
         if decision is Decision.RAISE_INVALID or disputed:
             error = self._discarded_error(min(disputed)) if disputed else self._invalid_error()
+            self.shortage.is_suspected = self._vote.is_invalid
             self._complete()
             self._fail()
             raise error
@@ -605,7 +609,14 @@ class GradientReducer:
         # At the end of a backward pass, only autograd and hooks can have changed a gradient.
         if not (own.is_invalid or (tracked.settings.ends_with_pass and place is Place.READ)):
             self._warnings.before_reduction()
-        tracked.separate_gradients()
+        if self.shortage.has_failed_pass and own.needs_buckets:
+            self.shortage.check_fusion_buffer(tracked.states, tracked.settings.bucket_bytes or 0)
+        try:
+            tracked.separate_gradients()
+        except OutOfMemoryError as error:
+            self.shortage.record(error)
+        if self.shortage.cause:  # no operation may be left for a placeholder
+            own = own._replace(is_invalid=True)
         submits = may_submit and tracked.are_direct and not tracked.without_view
         # A reduction in place cannot be repeated, so it must not include another rank's copy.
         submits = submits and not self._vote.may_send_copies

@@ -7,17 +7,20 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
+from torch.cuda import OutOfMemoryError
 
 from hora._core import Overlap
 from hora.codecs import Codec
 from hora.errors import ErrorReason, HoraError, MismatchError
 from hora.torch.operations.handle import Handle
+from hora.torch.operations.submission import start_group_in_place
 from hora.torch.operations.tensor_lists import divide_all
 from hora.torch.operations.tensors import has_aliases
 from hora.torch.operations.validation import Options, as_bucket, with_codec
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.gradient_memory import can_copy
+from hora.torch.optimizer.reducer.memory_shortage import MemoryShortage, placeholder
 from hora.torch.optimizer.reducer.parameter_state import (
     GradientGroup,
     ParameterState,
@@ -73,6 +76,7 @@ class Reductions:
 
     Attributes:
         weight: This rank's weight in averages; None while all ranks count equally.
+        shortage: Whether this rank submits placeholders, because it is out of memory.
     """
 
     def __init__(
@@ -90,6 +94,8 @@ class Reductions:
         self._feedback = feedback
         self._keeps_layouts = keeps_layouts
         self.weight: float | None = None
+        ends_with_pass = parameters.settings.ends_with_pass
+        self.shortage = MemoryShortage(encoding.process_set, is_enabled=ends_with_pass)
         self._factor = WeightFactor(parameters.states, encoding.op_options, feedback)
         self._encoded: dict[int, _Encoded] = {}  # by parameter index
         self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
@@ -325,11 +331,13 @@ class Reductions:
                 if encoded.restore is not None and (result := encoded.restore()).is_sparse:
                     state.set_sparse_result(result)
             except HoraError as error:
-                errors[index] = error
+                errors[index] = error.with_traceback(None)  # no cycle may keep the pass alive
             del self._encoded[index]
         errors |= self._sender.deliver(indices)
         if not self._parameters.settings.ends_with_pass:  # the script may yet discard the results
             self._feedback.drop_saved()
+        has_mismatch = any(isinstance(error, MismatchError) for error in errors.values())
+        self.shortage.raise_if_on_any_rank(self._parameters.prefix, has_mismatch=has_mismatch)
         if errors:
             self._handle_errors(errors)
         if delivered and (divisor := self._factor.divisor()) is not None:
@@ -348,6 +356,7 @@ class Reductions:
         if self._encoded:
             self._encoded = {index: each for index, each in self._encoded.items() if each.is_copy}
         self._unsent.clear()
+        self.shortage.reset()
         self._agreed = _REGULAR
         for group in self._parameters.groups:
             group.reset()
@@ -398,26 +407,51 @@ class Reductions:
     ) -> None:
         if all(self._is_unused(state) and state.index not in self._agreed.sent for state in states):
             return
-        is_copy = overlap == Overlap.COPY
+        shortage = self.shortage
         gathered = set()
         for state in states:
-            gradient: Any = state.parameter.grad if is_copy else state.gradient_to_reduce()
-            if state.encoding.is_gathered(gradient):
+            gradient: Any = state.parameter.grad
+            if overlap != Overlap.COPY and (state.sparse_dim or not shortage.cause):
+                try:
+                    gradient = state.gradient_to_reduce()
+                except OutOfMemoryError as error:
+                    shortage.record(error)
+            if gradient is not None and state.encoding.is_gathered(gradient):
                 gathered.add(state.index)
         for operation in self._operations(states, group, gathered):
-            parts = operation.states
-            try:
-                tensors = self._sender.take([part.index for part in parts], overlap)
-                factor = self._step_factor()  # may rescale the residuals, which _submit copies
-                handle, restores = self._submit(operation, tensors, factor, is_copy=is_copy)
-            except BaseException:
-                self._sender.discard([part.index for part in parts])
-                self._feedback.restore([operation.name, *(part.name for part in parts)])
-                raise
-            for part, restore in zip(parts, restores, strict=True):
-                self._encoded[part.index] = _Encoded(
-                    handle, restore, is_copy, part.index in gathered, part.encoding.unpruned()
-                )
+            if not shortage.cause:
+                try:
+                    self._start_operation(operation, overlap, gathered)
+                except OutOfMemoryError as error:
+                    shortage.record(error)
+            if shortage.cause:
+                self._start_placeholder(operation)
+
+    def _start_operation(
+        self, operation: _Operation, overlap: Overlap, gathered: Container[int]
+    ) -> None:
+        parts = operation.states
+        is_copy = overlap == Overlap.COPY
+        try:
+            tensors = self._sender.take([part.index for part in parts], overlap)
+            factor = self._step_factor()  # may rescale the residuals, which _submit copies
+            handle, restores = self._submit(operation, tensors, factor, is_copy=is_copy)
+        except BaseException:
+            self._sender.discard([part.index for part in parts])
+            self._feedback.restore([operation.name, *(part.name for part in parts)])
+            raise
+        for part, restore in zip(parts, restores, strict=True):
+            self._encoded[part.index] = _Encoded(
+                handle, restore, is_copy, part.index in gathered, part.encoding.unpruned()
+            )
+
+    def _start_placeholder(self, operation: _Operation) -> None:
+        key = self._parameters.key(operation.name)
+        handle = start_group_in_place(key, [placeholder()], self._encoding.op_options)
+        indices = [part.index for part in operation.states]
+        self._sender.take(indices, Overlap.NONE)
+        encoded = _Encoded(handle, None, is_copy=False, is_gathered=False, unpruned=None)
+        self._encoded |= dict.fromkeys(indices, encoded)
 
     def _operations(
         self, states: list[ParameterState], group: GradientGroup | None, gathered: Container[int]

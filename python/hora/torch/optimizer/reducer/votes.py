@@ -42,7 +42,7 @@ class Vote(NamedTuple):
 
     # The fields of a rank with local gradients.
     is_due: bool = False  # the gradients need a reduction
-    is_invalid: bool = False  # the script has changed a gradient that is being reduced in place
+    is_invalid: bool = False  # a gradient that is reduced in place has changed, or memory is short
 
     # The fields of a rank with reduced gradients.
     is_changed: bool = False  # an identity or a version counter shows a change
