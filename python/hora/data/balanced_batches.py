@@ -56,6 +56,15 @@ class BalancedBatches(Sampler[list[int]]):
         self._ahead = ahead
 
     @property
+    def batch_size(self) -> int:
+        """The average number of samples per rank."""
+        return self._batch_size
+
+    @batch_size.setter
+    def batch_size(self, batch_size: int) -> None:
+        self._batch_size = batch_size
+
+    @property
     def global_size(self) -> int:
         """The number of samples per step over all ranks."""
         return self._batch_size * runtime.size()

@@ -23,6 +23,7 @@ from hora.torch.elastic.object_state import ObjectState
 from hora.torch.elastic.reset_changes import apply_changes, record_changes
 from hora.torch.elastic.resume import REPLICAS, Resumed, Status, resume, warn_of_lost_states
 from hora.torch.elastic.stages import STAGE, Stage, TorchStageRecorder
+from hora.torch.elastic.state.batch_sizes import align_batch_sizes
 from hora.torch.elastic.state.broadcasts import (
     broadcast_state,
     complete_positions,
@@ -372,6 +373,7 @@ class TorchState(ObjectState):
             self._apply_reset_changes()
             for entry in self._contents.entries():
                 entry.after_sync()
+            align_batch_sizes()
             self._contents.prepare_loaders()
             if self._stages.result is not None:
                 return  # after a failure, the ranks have to find the finished call on disk again

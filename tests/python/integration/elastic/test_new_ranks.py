@@ -18,6 +18,7 @@ WARM_UP = Path(__file__).with_name("warm_up_rank.py")
 SLOW_SETUP = Path(__file__).with_name("slow_setup_rank.py")
 OTHER_SETUP = Path(__file__).with_name("other_setup_rank.py")
 WRAPPED = Path(__file__).with_name("wrapped_rank.py")
+BATCH_SIZE = Path(__file__).with_name("batch_size_rank.py")
 TIMEOUT_S = 90  # below the timeout of pytest, which would discard the output of the job
 
 
@@ -95,6 +96,16 @@ def test_new_rank_may_call_wrap_optimizer_outside_the_elastic_functions(tmp_path
     job = launched.run_forked(options, [str(WRAPPED), str(tmp_path)])
     assert len(list(tmp_path.glob("died in stage *"))) == 2
     assert job.output.count("the weights are those of one process") == 2, job.output
+
+
+@pytest.mark.cpu_bound
+def test_added_rank_takes_the_batch_size_of_the_job(tmp_path):
+    grow = tmp_path / "grow"
+    discovery = f"--host-discovery-script=[ -e {grow} ] && echo localhost:3 || echo localhost:2"
+    options = [discovery, "--min-np=2", "--max-np=3", "--spares=0"]
+    job = launched.run_forked(options, [str(BATCH_SIZE), str(grow)])
+    assert job.output.count("each sample once, with batch_size=6") == 3, job.output
+    assert job.output.count("rank 2 has joined with batch_size=4") == 1, job.output
 
 
 @contextmanager

@@ -52,11 +52,17 @@ def start_pass(iterator: Any, loader: Any) -> AbstractContextManager[None]:
     return contextlib.nullcontext()
 
 
+def find_loaders() -> list[Any]:
+    """Returns all loaders of the process. Searches the whole heap, so it is slow."""
+    loaders = (item for item in gc.get_objects() if issubclass(type(item), DataLoader))
+    return [item for item in loaders if "batch_sampler" in vars(item)]  # construction may fail
+
+
 def find_started_loaders() -> None:
     """Records the loaders whose persistent workers started before passes were tracked."""
     if multiprocessing.active_children():
-        for item in gc.get_objects():
-            if issubclass(type(item), DataLoader) and vars(item).get("_iterator") is not None:
+        for item in find_loaders():
+            if vars(item).get("_iterator") is not None:
                 _loaders[id(item)] = item
 
 
