@@ -142,6 +142,7 @@ _OLD_PATHS = {
     "hora.config.env_vars": "cli.variables variables",
     "hora.config.horovod_env_vars": "horovod_settings",
     "hora.config.parsers": "settings",
+    "hora.data.dataset_check": "data.subset_check",
     "hora.data.weighted_sampling": "data.draws",
     "hora.elastic.references": "frameworks.references",
     "hora.elastic.state": "elastic_state frameworks.elastic_state",

@@ -125,7 +125,7 @@ def _tensor_rows(tensor: Any) -> list[list[Any]]:
     counts = [_MAX_ROWS] + [per_dimension] * (tensor.dim() - 1)
     steps = [_spaced(size, count).step for size, count in zip(tensor.shape, counts, strict=True)]
     rows = tensor.detach()[tuple(slice(None, None, step) for step in steps)]
-    return rows.reshape(len(rows), -1).tolist()
+    return list(rows.reshape(len(rows), -1).tolist())
 
 
 def _arrow_columns(dataset: Any) -> Iterator[list[list[Any]]]:

@@ -27,6 +27,7 @@ class ElasticSampler(DistributedSampler):
 
     def set_epoch(self, epoch: int) -> None:
         """Starts ``epoch`` from its first sample, unless the next pass resumes that epoch."""
+        self._pending_epoch = epoch
         if epoch == self.epoch and self._is_resuming:
             self.reset()
         else:

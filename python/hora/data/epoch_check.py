@@ -33,10 +33,10 @@ class EpochCheck:
     def watch(self, batches: Iterator[Any], length: int, position: str) -> Iterator[Any]:
         """Yields the batches of a pass over ``length`` samples, which starts at ``position``."""
         is_due = runtime.is_initialized() and runtime.size() > 1 and not self._has_warned
-        before = _count_global_collectives() if is_due else 0
+        before = count_global_collectives() if is_due else 0
         for count, batch in enumerate(batches, 1):
             yield batch
-            if is_due and count.bit_count() == 1 and _count_global_collectives() > before:
+            if is_due and count.bit_count() == 1 and count_global_collectives() > before:
                 is_due = False
                 self._compare(f"epoch of {length} samples after {before} collectives", position)
 
@@ -59,7 +59,7 @@ class EpochCheck:
             )
 
 
-def _count_global_collectives() -> int:
+def count_global_collectives() -> int:
     """Returns the number of collectives of all ranks, including those during a ``join()``."""
     groups = own_report()["groups"] if runtime.is_initialized() else []
     return sum(group["calls"] for group in groups if group["process_set"] == 0)

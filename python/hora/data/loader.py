@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence, Sized
 from typing import Any, TypeVar, cast
 
@@ -9,9 +10,11 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from hora import runtime
+from hora._internal.script_warnings import warn
 from hora.data.async_loader import read_ahead as prefetch
 from hora.data.balanced_batches import BalancedBatches
-from hora.data.epoch_check import EpochCheck
+from hora.data.epoch_check import EpochCheck, count_global_collectives
+from hora.data.repeat_check import RepeatCheck, progress
 from hora.data.sampler import DistributedSampler
 from hora.errors import UsageError
 
@@ -25,6 +28,11 @@ class DistributedDataLoader(DataLoader[T_co]):
     one rank leaves all ranks in the same epoch. If one rank alone reads further, call ``set_epoch``
     on all ranks before the next pass. ``loader.sampler.set_epoch`` has the same effect. hora warns
     if ranks that train together are in different epochs, which it checks in passes 1, 2, 4, 8, ...
+    A loop that takes each batch with ``next(iter(loader))`` gets the same one, and a warning.
+
+    The order depends only on ``seed`` and the epoch, not on ``generator=`` or the global seed.
+    Two loaders with one seed have the same order, and a new loader starts again at epoch 0. For the
+    order and the samplers of a ``DataLoader``, use ``wrap_loader``.
 
     All ranks get the same number of batches. With ``drop_last=False``, a few samples repeat if the
     dataset does not divide evenly, and the last batch may be short. With ``drop_last=True``, every
@@ -34,9 +42,14 @@ class DistributedDataLoader(DataLoader[T_co]):
     that loads this state resumes there, even with a different number of ranks or batch size.
     Without ``load_state_dict``, the pass after a ``break`` starts the next epoch.
 
+    A pass that has yielded its last batch ends when the script releases the iterator, as at the end
+    of a loop over ``zip()``. A state from after that resumes in the next epoch. A state from before
+    that, or from the handler of an exception, belongs to the last step. It resumes with an empty
+    pass and a warning. In both cases, ``set_epoch`` after ``load_state_dict`` has precedence.
+
     Args:
-        dataset: A map-style dataset, the same on all ranks. If it contains a ``Subset`` whose
-            indices differ, as after an unseeded ``random_split``, the first pass issues a warning.
+        dataset: A map-style dataset, the same on all ranks. The first pass warns if it finds a
+            difference; see ``DistributedSampler``.
         batch_size: Samples per batch on each rank. A global batch is ``hvd.size()`` times as large.
         shuffle: Use a different order in each epoch. The order is the same on all ranks.
         seed: Seed of the order.
@@ -59,6 +72,12 @@ class DistributedDataLoader(DataLoader[T_co]):
     _states = 0  # number of state_dict and load_state_dict calls
     _balanced: BalancedBatches | None = None
     _epoch_check: EpochCheck | None = None
+    _repeat_check: RepeatCheck | None = None
+    # The epoch whose pass was closed after its last batch, and the same in a loaded state. A break
+    # in the last step also closes a pass, so set_epoch can still resume at the end of that epoch.
+    _closed_epoch: int | None = None
+    _loaded_closed_epoch: int | None = None
+    _has_empty_iterator = False  # __iter__ has returned an empty pass, which has not started
 
     def __init__(
         self,
@@ -77,14 +96,7 @@ class DistributedDataLoader(DataLoader[T_co]):
         balance: bool = False,
         **options: Any,
     ) -> None:
-        for name in ("sampler", "batch_sampler"):
-            if options.get(name) is not None:
-                raise UsageError(f"{name} is set by this loader; use DataLoader for a custom one")
-        if isinstance(dataset, IterableDataset):
-            raise UsageError(
-                "an iterable dataset cannot be sharded by index; let each rank read its own part "
-                "with DataLoader"
-            )
+        _reject_unshardable(dataset, options)
         if not isinstance(read_ahead, int) or read_ahead < 0:
             raise UsageError(f"read_ahead={read_ahead!r} must be an integer >= 0")
         if balance and not batch_size:
@@ -116,31 +128,88 @@ class DistributedDataLoader(DataLoader[T_co]):
         super().__init__(dataset, **options)
         vars(self)["sampler"] = self._order  # beside a batch sampler, PyTorch sets an unused one
 
+    def __len__(self) -> int:
+        if self._order._first:  # the remainder of a resumed epoch is not the next pass's length
+            self._end_closed_epoch()
+        if self._loaded_closed_epoch is not None:
+            self._take_next_epoch()
+        return super().__len__()
+
     def __iter__(self) -> Any:
+        if self._has_empty_iterator and self._resumes_at_end():  # as after range(len(loader))
+            self._advance_epoch(self._next_epoch)
+            self._order._rewind_to(self._next_epoch)
+        self._has_empty_iterator = self._resumes_at_end()
+        if self._has_empty_iterator:
+            warn(
+                "DistributedDataLoader: this pass is empty, because the loaded state has no batch "
+                f"left in epoch {self._next_epoch}. That is right if the state was saved in the "
+                "last step of the epoch. If it was saved after the epoch, call "
+                "loader.set_epoch(epoch) before each pass",
+                RuntimeWarning,
+            )
+        return self._pass()
+
+    def _resumes_at_end(self) -> bool:
+        order = self._order
+        return self._take_next_epoch() == order.epoch and order._first > 0 and not len(self)
+
+    def _pass(self) -> Iterator[Any]:
+        order = self._order
         epoch = self._take_next_epoch()
         states = self._states
-        undo = self._order.bookmark()
-        self._order._rewind_to(epoch)
-        rewind = self._order.bookmark()
-        has_advanced = False
-        if subset_check := self._order._subset_check:
-            subset_check.publish(self._order.dataset)
+        undo = order.bookmark()
+        order._rewind_to(epoch)
+        rewind = order.bookmark()
+        self._has_empty_iterator = has_advanced = False
+        first, length, count = order._first, super().__len__(), 0
+        # A peek and a training step read equally far if a resumed epoch has only one batch left.
+        collectives = count_global_collectives() if first and length == 1 else None
+        self._check_start(length)
         try:
-            for index, batch in enumerate(self._batches()):
-                if index == 1:
+            for count, batch in enumerate(self._batches(), 1):
+                if count == 2:
                     has_advanced = self._advance_epoch(epoch)
-                    if subset_check:
-                        subset_check.read_report()
+                    if order._subset_check:
+                        order._subset_check.read_report()
+                progress.later_batches += has_advanced
                 rewind()  # another pass may have started in the meantime
-                self._order.record((index + 1) * self._recorded_size)
+                order.record(count * self._recorded_size)
+                position = epoch, first, order.processed_num
                 yield batch
         except GeneratorExit:
-            if not has_advanced and states == self._states:  # only a peek at the first batch
+            is_peek = not has_advanced and states == self._states
+            if collectives is not None:
+                is_peek = is_peek and count_global_collectives() == collectives
+            is_current = position == (order.epoch, order._first, order.processed_num)
+            if is_peek:
                 undo()
+            elif count == length and is_current and (has_advanced or first):
+                if not has_advanced:
+                    self._advance_epoch(epoch)
+                self._closed_epoch = epoch
+                progress.ended_passes += 1
             raise
         if not has_advanced:
             self._advance_epoch(epoch)
-        self._order._rewind_to(self._take_next_epoch())
+        order._rewind_to(self._take_next_epoch())
+        progress.ended_passes += 1
+
+    def _check_start(self, length: int) -> None:
+        """Warns if the ranks' datasets differ, or if each pass yields only the same batch."""
+        order = self._order
+        if order._subset_check:
+            order._subset_check.publish(order.dataset)
+        if order._first or order._draw or (order.shuffle and length > 1):
+            self._repeat_check = self._repeat_check or RepeatCheck()
+            self._repeat_check.start_pass((order.seed, order.epoch, order._first))
+
+    def _end_closed_epoch(self) -> None:
+        """Moves the position from the end of a closed pass to the start of the next epoch."""
+        epoch = self._order.epoch
+        is_selected = self._order._requested_epoch is not None or self._next_epoch != epoch + 1
+        if epoch == self._closed_epoch and not is_selected:
+            self._order._rewind_to(self._next_epoch)
 
     def _take_next_epoch(self) -> int:
         """Returns the epoch of the next pass, which the script may have set through the sampler."""
@@ -150,6 +219,9 @@ class DistributedDataLoader(DataLoader[T_co]):
 
     def _set_next_epoch(self, epoch: int) -> None:
         self._next_epoch, self._order._requested_epoch = epoch, None
+        if epoch == self._loaded_closed_epoch:
+            end = self._order._epoch_length()
+            self._order.load_state_dict({"epoch": epoch, "processed_num": end})
 
     def _batches(self) -> Iterator[Any]:
         batches: Iterator[Any] = super().__iter__()
@@ -171,10 +243,14 @@ class DistributedDataLoader(DataLoader[T_co]):
         """Advances to the next epoch, unless ``set_epoch`` has selected another. Returns True."""
         if self._next_epoch == epoch:
             self._next_epoch += 1
+        self._closed_epoch = self._loaded_closed_epoch = None
+        if self._repeat_check:
+            self._repeat_check.reset()
         return True
 
     def set_epoch(self, epoch: int) -> None:
         """Sets the epoch of the next pass, for example on resuming. Each later pass adds one."""
+        self._has_empty_iterator = False
         self._set_next_epoch(epoch)
         if epoch != self._order.epoch:
             self._order._rewind_to(epoch)
@@ -182,7 +258,12 @@ class DistributedDataLoader(DataLoader[T_co]):
     def state_dict(self) -> dict[str, Any]:
         """Returns the epoch, the seed and the number of processed samples; equal on all ranks."""
         self._states += 1
-        return self._order.state_dict()
+        if sys.exc_info()[0] is None:  # otherwise the exception may have closed the pass
+            self._end_closed_epoch()
+        state = self._order.state_dict()
+        if self._closed_epoch == state["epoch"] - 1 and not state["processed_num"]:
+            state["closed_epoch"] = self._closed_epoch
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Makes the next pass resume the epoch in which ``state`` was saved.
@@ -194,7 +275,30 @@ class DistributedDataLoader(DataLoader[T_co]):
             self._order.rank = runtime.rank()
         self._states += 1
         self._order.load_state_dict(state)
+        self._closed_epoch = self._loaded_closed_epoch = state.get("closed_epoch")
+        self._has_empty_iterator = False
         self._set_next_epoch(self._order.epoch)
+
+
+def _reject_unshardable(dataset: Any, options: dict[str, Any]) -> None:
+    """Raises ``UsageError`` if the arguments already determine the batches."""
+    for name in ("sampler", "batch_sampler"):
+        if options.get(name) is not None:
+            raise UsageError(
+                f"DistributedDataLoader: {name} is set by this loader. To keep your own, create a "
+                "DataLoader with it, and call loader = hvd.wrap_loader(loader, optimizer)"
+            )
+    if isinstance(dataset, DataLoader) and not hasattr(dataset, "__getitem__"):
+        raise UsageError(
+            "DistributedDataLoader: the first argument is a DataLoader, not a dataset. To divide "
+            "its batches between the ranks, call loader = hvd.wrap_loader(loader, optimizer)"
+        )
+    if isinstance(dataset, IterableDataset):
+        raise UsageError(
+            f"DistributedDataLoader: {type(dataset).__name__} is an iterable dataset, which "
+            "neither this loader nor hvd.wrap_loader() can shard by index. Let each rank read its "
+            'own part with a plain DataLoader; see "Streaming data" in the training guide'
+        )
 
 
 def _with_caller_devices(batches: Iterator[Any]) -> Iterator[Any]:

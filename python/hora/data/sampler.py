@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Generator, Iterator, Sequence, Sized
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch.utils.data import Sampler
 
 from hora import runtime
-from hora.data.subset_check import SubsetCheck
+from hora._internal.script_warnings import warn
+from hora.data.dataset_check import DatasetCheck
 from hora.data.weighted_sampling import WeightedDraw, per_sample_tensor, stratified_order
 from hora.errors import UsageError
 
@@ -27,13 +29,16 @@ class DistributedSampler(Sampler[int]):
 
     An epoch can be interrupted and resumed with a different number of ranks: call ``record`` after
     each step and save ``state_dict``. The pass after ``load_state_dict`` yields the remainder.
+    torchdata's ``StatefulDataLoader`` saves the position without ``record``.
 
     ``weights`` and ``stratify`` help with imbalanced classes. They change the samples of an epoch
     and their order, but not the sharding.
 
     Args:
-        dataset: Any object with a length. If it contains a ``Subset`` whose indices differ between
-            the ranks, as after an unseeded ``random_split``, the first pass issues a warning.
+        dataset: Any object with a length, the same on all ranks. The first pass warns if it finds a
+            difference, as after an unseeded split. It compares the length, and samples of each
+            ``Subset``, ``TensorDataset`` and Hugging Face dataset, unless ``num_replicas`` differs
+            from ``hvd.size()``.
         num_replicas: Number of ranks. Defaults to ``hvd.size()``.
         rank: This sampler's rank. Defaults to ``hvd.rank()``. If ``rank`` and ``num_replicas`` are
             both None, the sampler follows changes of an elastic group.
@@ -58,8 +63,11 @@ class DistributedSampler(Sampler[int]):
     _place: tuple[int, int] | None = None  # last (size, rank) of the group; None if set explicitly
     _draw: WeightedDraw | None = None
     _classes: torch.Tensor | None = None
-    _subset_check: SubsetCheck | None = None
+    _subset_check: DatasetCheck | None = None  # pickles contain this name
     _requested_epoch: int | None = None  # from set_epoch, until a DistributedDataLoader takes it
+    _pending_epoch: int | None = None  # from set_epoch, until a pass starts
+    _has_records = False  # the script calls record
+    _empty_passes = 0  # since a position at the end of the epoch was loaded
     # For elastic states: whether a pass is in progress, and what to call when the next one starts.
     _is_in_pass = False
     _on_next_pass: Callable[[], None] | None = None
@@ -91,7 +99,7 @@ class DistributedSampler(Sampler[int]):
         if not hasattr(dataset, "__len__"):
             raise UsageError(
                 f"{type(dataset).__name__} has no length, so ranks cannot share its samples by "
-                "index; let each rank read its own part"
+                'index. Let each rank read its own part; see "Streaming data" in the training guide'
             )
         if drop_last and not even:
             raise UsageError("drop_last=True makes ranks even; it contradicts even=False")
@@ -113,11 +121,15 @@ class DistributedSampler(Sampler[int]):
         self.drop_last = drop_last
         self.even = even
         self.epoch = 0
-        self._subset_check = SubsetCheck.create(dataset)
+        self._subset_check = DatasetCheck.create(dataset)
 
     def __len__(self) -> int:
         self._follow_group()
-        count = self._epoch_length() - self._first
+        return self._count_from(self._first)
+
+    def _count_from(self, offset: int) -> int:
+        """Returns the number of samples for this rank in a pass that starts at ``offset``."""
+        count = max(0, self._epoch_length() - offset)
         if not self.even:
             return (count - self.rank + self.num_replicas - 1) // self.num_replicas
         if self.drop_last:
@@ -125,6 +137,10 @@ class DistributedSampler(Sampler[int]):
         return (count + self.num_replicas - 1) // self.num_replicas
 
     def __iter__(self) -> Iterator[int]:
+        return _SamplerIterator(self)
+
+    def _indices(self, cursor: _Cursor) -> Generator[int, None, None]:
+        """Yields the indices of one pass, and keeps its position in ``cursor``."""
         self._follow_group()
         if self._subset_check and self._shards_over_all_ranks():
             self._subset_check.publish(self.dataset)
@@ -132,16 +148,35 @@ class DistributedSampler(Sampler[int]):
         if callback is not None:
             callback()
         order = self._shuffled() if self.shuffle else range(len(self.dataset))
-        # Wrap around to pad the epoch; len() is the number of samples for this rank.
-        first = self._first + self.rank
+        if cursor.offset is None:
+            cursor.epoch, cursor.offset = self.epoch, self._first
+            count = len(self)  # a subclass may shorten the pass
+            self._check_empty_pass()
+        else:
+            count = self._count_from(cursor.offset)
+        rank = self.rank
+        self._pending_epoch = None
         self._is_in_pass = True
         self._is_open = True
         self._is_resuming = False
         try:
-            for step in range(len(self)):
-                yield order[(first + step * self.num_replicas) % len(order)]
+            for _ in range(count):
+                index = order[(cursor.offset + rank) % len(order)]  # wraps around to pad the epoch
+                cursor.offset += self.num_replicas
+                yield index
         finally:
             self._is_in_pass = False
+
+    def _check_empty_pass(self) -> None:
+        """Warns of a second empty pass. The first ends a loop that was saved in its last step."""
+        self._empty_passes = self._empty_passes + 1 if self._first >= self._epoch_length() else 0
+        if self._first and self._empty_passes == 2:
+            warn(
+                f"{type(self).__name__}: this pass is empty, like the previous one, because the "
+                f"loaded state is from the end of epoch {self.epoch}. Call "
+                "sampler.set_epoch(epoch) before each pass",
+                RuntimeWarning,
+            )
 
     def _shards_over_all_ranks(self) -> bool:
         """Returns whether all ranks share the dataset. Smaller groups may each have their own."""
@@ -189,7 +224,7 @@ class DistributedSampler(Sampler[int]):
 
         The epoch of a loaded state resumes where it stopped; other epochs start from the beginning.
         """
-        self._requested_epoch = epoch
+        self._requested_epoch = self._pending_epoch = epoch
         self._rewind_to(epoch)
 
     def _rewind_to(self, epoch: int) -> None:
@@ -204,6 +239,7 @@ class DistributedSampler(Sampler[int]):
         """
         done = self.processed_num + samples * self.num_replicas
         self.processed_num = min(done, self._epoch_length())
+        self._has_records = True
 
     def bookmark(self) -> Callable[[], None]:
         """Returns a function that restores the current epoch and position."""
@@ -225,4 +261,52 @@ class DistributedSampler(Sampler[int]):
         self.seed = state.get("seed", self.seed)
         self._first = min(state.get("processed_num", 0), self._epoch_length())
         self.processed_num = self._first
+        self._empty_passes = 0
         self._set_resumable(self._is_open or previous != (self.epoch, self.processed_num))
+
+
+@dataclass
+class _Cursor:
+    """The position of one pass."""
+
+    epoch: int = 0
+    offset: int | None = None  # samples of all ranks together; None until started or loaded
+
+
+class _SamplerIterator(Iterator[int]):
+    """One pass of a ``DistributedSampler``, which starts with the first ``next``.
+
+    torchdata's ``StatefulDataLoader`` saves the iterator whenever it has read the indices of a
+    batch, and later selects the state of the batch that the script has received. That needs no
+    ``record``. The position is valid for any number of ranks, and applies to only one pass.
+    """
+
+    def __init__(self, sampler: DistributedSampler) -> None:
+        self._sampler = sampler
+        self._cursor = _Cursor()
+        self._indices: Generator[int, None, None] = sampler._indices(self._cursor)
+
+    def __next__(self) -> int:
+        return next(self._indices)
+
+    def close(self) -> None:
+        """Ends the pass."""
+        self._indices.close()
+
+    def state_dict(self) -> dict[str, int]:
+        """Returns the epoch, and the number of its samples that all ranks together have read."""
+        if self._cursor.offset is None:
+            return {"epoch": self._sampler.epoch, "offset": self._sampler._first}
+        return {"epoch": self._cursor.epoch, "offset": self._cursor.offset}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        """Makes the pass resume at a saved position, unless the script has selected a later epoch.
+
+        The loader applies a state only when its pass starts, and loads the sampler first. That has
+        undone the script's ``set_epoch``.
+        """
+        sampler = self._sampler
+        if sampler._pending_epoch is not None and sampler._pending_epoch > sampler.epoch:
+            sampler._rewind_to(sampler._pending_epoch)
+        if state["epoch"] == sampler.epoch:
+            self._cursor.epoch, self._cursor.offset = state["epoch"], state["offset"]

@@ -204,6 +204,7 @@ def test_commit_warns_once_if_a_module_gains_a_parameter(hvd, tmp_path):
     state.commit()
 
 
+@pytest.mark.filterwarnings("ignore:.*this pass is empty")  # after a commit in the last step
 @pytest.mark.parametrize("has_generator", [False, True])
 @pytest.mark.parametrize("failure", [0, 1, 3, 4])
 def test_resumed_loader_does_not_shift_the_random_numbers(hvd, has_generator, failure):

@@ -23,6 +23,10 @@ from hora.torch.elastic.state.unfinished_passes import record_saved_pass
 # In the state of a StatefulDataLoader: the sampler's state, and the number of samples read from it.
 _BATCHED_KEYS = "sampler_state", "samples_yielded"
 _UNBATCHED_KEYS = "_index_sampler_state", "_sampler_iter_yielded"
+_ITERATOR_KEYS = {
+    "sampler_state": "sampler_iter_state",
+    "_index_sampler_state": "_sampler_iter_state",
+}
 
 
 class PositionEntry(PerRankEntry):
@@ -117,6 +121,7 @@ class StatefulLoaderEntry(PositionEntry):
             extra["epoch"] = sampler.epoch
         if not self.has_fixed_shard:  # the loader's copy is from the time of prefetching
             extra["parts"]["sampler"] = sampler.state_dict()
+            extra["has_records"] = sampler._has_records
         if loader._iterator is not None:
             return self._capture_pass(), extra
         if loader.next_iter_state is None:  # no pass has started
@@ -156,6 +161,8 @@ class StatefulLoaderEntry(PositionEntry):
             generator.set_state(saved)
         if "epoch" in extra:
             self._sampler.set_epoch(extra["epoch"])
+        if extra.get("has_records"):
+            self._sampler._has_records = True
         loader._get_iterator = self._resume_pass
 
     def adopt(self, state: Any, extra: Extra) -> None:
@@ -176,7 +183,9 @@ class StatefulLoaderEntry(PositionEntry):
         key, count = _UNBATCHED_KEYS if loader.batch_sampler is None else _BATCHED_KEYS
         for item in _dicts_with(key, loader.next_iter_state):
             if not self.has_fixed_shard:
-                item[key] = sampler.state_dict()
+                item[key], sampler._pending_epoch = sampler.state_dict(), None
+                if sampler._has_records and item.get(_ITERATOR_KEYS[key]):  # they have precedence
+                    item[_ITERATOR_KEYS[key]] = iter(sampler).state_dict()
             elif is_lazy:  # until its first sample, it reports the end of the previous pass
                 item[key]["yielded"] = item[count]
         with preserving_random_state(loader.generator):

@@ -1,14 +1,16 @@
-"""Loaders and samplers warn if the ranks have drawn different subsets, and only then."""
+"""Loaders and samplers warn if the ranks have different datasets, and only then."""
 
 from __future__ import annotations
 
 import pytest
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, random_split
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorDataset, random_split
 
 pytestmark = [pytest.mark.once, pytest.mark.filterwarnings("error::RuntimeWarning")]
 
-MESSAGE = "ranks 0 and 1 have drawn different subsets of the dataset.*manual_seed"
+MESSAGE = (
+    "ranks 0 and 1 have different datasets.*torch.manual_seed.*numpy.random.seed.* random.seed"
+)
 
 
 class Transformed(Dataset):
@@ -41,6 +43,22 @@ def assert_warns_once(hvd, loader):
 def test_unseeded_split_is_reported_on_both_ranks(hvd):
     training, _ = split(hvd.rank())
     assert_warns_once(hvd, hvd.DistributedDataLoader(training, 2))
+
+
+def test_split_of_tensors_is_reported(hvd):
+    training, _ = split(hvd.rank())
+    assert_warns_once(hvd, hvd.DistributedDataLoader(TensorDataset(training[:] / 32), 2))
+
+
+def test_different_lengths_are_reported(hvd):
+    assert_warns_once(hvd, hvd.DistributedDataLoader(range(15 + hvd.rank()), 2))
+
+
+def test_each_length_at_one_position_is_compared(hvd):
+    datasets = range(8), split(hvd.rank())[0]
+    equal, different = (hvd.DistributedDataLoader(dataset, 2) for dataset in datasets)
+    train(hvd, equal)
+    assert_warns_once(hvd, different)
 
 
 def test_subset_in_other_datasets_is_reported(hvd):
@@ -112,5 +130,5 @@ def test_rank_that_joins_in_a_later_fold_is_accepted(hvd):
             hvd.shutdown()
             hvd.init()
         if hvd.rank() == 0 or fold >= 2:
-            list(hvd.DistributedDataLoader(split(fold)[0], 2))
+            list(hvd.DistributedDataLoader(split(fold, (16 + fold // 2, 16 - fold // 2))[0], 2))
         hvd.barrier()
