@@ -11,9 +11,11 @@ machine's load affects all of them.
 
 import argparse
 import copy
+import itertools
 import statistics
 import sys
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pydoc_data.topics import topics
 
@@ -23,6 +25,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader
 
 CONTEXT = 8
 EMBEDDING = 32
@@ -39,15 +42,15 @@ class Run:
     name: str
     model: nn.Module
     optimizer: torch.optim.Optimizer
+    batches: Iterator[torch.Tensor]  # this rank's part of each batch
     ranks: int
     step_seconds: list[float] = field(default_factory=list)
 
-    def train(self, batches: torch.Tensor) -> None:
-        """Takes one step per global batch, on this rank's shard of it."""
-        for batch in batches:
+    def train(self, steps: int) -> None:
+        for batch in itertools.islice(self.batches, steps):
             start = time.perf_counter()
             self.optimizer.zero_grad()
-            compute_loss(self.model, batch[hvd.rank() :: self.ranks]).backward()
+            compute_loss(self.model, batch).backward()
             self.optimizer.step()
             self.step_seconds.append(time.perf_counter() - start)
 
@@ -64,7 +67,7 @@ def load_samples() -> tuple[torch.Tensor, int]:
     return windows[torch.randperm(len(windows))], len(alphabet)
 
 
-def make_runs(alphabet_size: int) -> tuple[Run, ...]:
+def make_runs(loader: DataLoader, alphabet_size: int) -> tuple[Run, ...]:
     """Returns the runs, starting with the single process, all with the same initial weights."""
     model = nn.Sequential(
         nn.Embedding(alphabet_size, EMBEDDING),
@@ -82,13 +85,16 @@ def make_runs(alphabet_size: int) -> tuple[Run, ...]:
         # A large epsilon keeps AdamW from amplifying the rounding errors of tiny gradients.
         return torch.optim.AdamW(module.parameters(), lr=2e-3, eps=1e-4)
 
-    averaging_optimizer = hvd.wrap_optimizer(adamw(averaged), averaged)
-    sharding_optimizer = hvd.wrap_optimizer(adamw(sharded), sharded, algorithm=hvd.ShardedUpdate())
+    def on_hora(name: str, module: nn.Module, algorithm: hvd.Strategy | None) -> Run:
+        optimizer = hvd.wrap_optimizer(adamw(module), module, algorithm=algorithm)
+        return Run(name, module, optimizer, iter(hvd.wrap_loader(loader, optimizer)), hvd.size())
+
+    ddp = DistributedDataParallel(on_gloo)
     return (
-        Run("one process", single, adamw(single), ranks=1),
-        Run("DDP on Gloo", DistributedDataParallel(on_gloo), adamw(on_gloo), hvd.size()),
-        Run("hora", averaged, averaging_optimizer, hvd.size()),
-        Run("hora, sharded", sharded, sharding_optimizer, hvd.size()),
+        Run("one process", single, adamw(single), iter(loader), ranks=1),
+        Run("DDP on Gloo", ddp, adamw(ddp), iter(hvd.wrap_loader(loader)), hvd.size()),
+        on_hora("hora", averaged, None),
+        on_hora("hora, sharded", sharded, hvd.ShardedUpdate()),
     )
 
 
@@ -128,18 +134,17 @@ def main() -> None:
     torch.manual_seed(0)
 
     samples, alphabet_size = load_samples()
-    batch_size = GLOBAL_BATCH // hvd.size() * hvd.size()  # All shards have the same size.
-    train_samples = samples[:-2048]
+    batch_size = GLOBAL_BATCH // hvd.size() * hvd.size()  # DDP needs parts of equal size.
     test_samples = samples[-2048:]
-    runs = make_runs(alphabet_size)
+    runs = make_runs(DataLoader(samples[:-2048], batch_size), alphabet_size)
     if hvd.rank() == 0:
         count = sum(parameter.numel() for parameter in runs[0].model.parameters())
         print(f"Training {count:,} parameters on Python's manual, {batch_size} samples per step.")
-    for index, chunk in enumerate(train_samples.split(STEPS_PER_ROUND * batch_size)[:rounds], 1):
+    for index in range(1, rounds + 1):
         for run in runs:
             hvd.barrier()
             if hvd.rank() < run.ranks:
-                run.train(chunk.view(STEPS_PER_ROUND, batch_size, -1))
+                run.train(STEPS_PER_ROUND)
         if hvd.rank() == 0 and index % 4 == 0:
             with torch.no_grad():
                 loss = compute_loss(runs[-1].model, test_samples)

@@ -7,8 +7,8 @@ The default dataset (1797 images of 8 x 8 pixels) ships with scikit-learn, so no
 MNIST (70,000 images of 28 x 28 pixels) is by Yann LeCun, Corinna Cortes and Christopher Burges.
 Each host reads its four IDX files from --data-dir, and downloads the missing ones (12 MB).
 
-The global batch size does not depend on the number of ranks, so the results differ only by rounding
-errors, which grow in a long run. To verify this, rank 0 repeats the training in a single process
+The ranks divide each batch of the script's loader, so the results differ from those of one process
+only by rounding errors, which grow in a long run. To verify this, rank 0 repeats the training alone
 and compares the two models. This model is too small to train much faster on a second rank.
 """
 
@@ -16,6 +16,7 @@ import argparse
 import gzip
 import math
 import os
+import statistics
 import struct
 import tempfile
 import time
@@ -30,10 +31,11 @@ import hora.torch as hvd
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, Subset, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 HIDDEN_SIZES = (128, 64)
 CLASSES = 10
+TEST_BATCH_SIZE = 512
 MNIST_URL = "https://ossci-datasets.s3.amazonaws.com/mnist"  # the mirror that torchvision uses
 MNIST_FILES = {  # with the shape of one sample
     "train-images-idx3-ubyte": (28, 28),
@@ -216,75 +218,72 @@ def make_optimizer(model: nn.Module, args: argparse.Namespace) -> torch.optim.Op
     return torch.optim.SGD(model.parameters(), lr=args.lr, momentum=args.momentum)
 
 
+def make_loader(train_set: TensorDataset, args: argparse.Namespace) -> DataLoader:
+    return DataLoader(train_set, args.batch_size, shuffle=True, drop_last=True)
+
+
 def train_epoch(
-    model: nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[list[torch.Tensor]]
-) -> float:
-    """Trains for one epoch and returns the mean loss. Works with one process or many."""
+    model: nn.Module, optimizer: torch.optim.Optimizer, loader: DataLoader
+) -> Iterator[float]:
+    """Trains for one epoch and yields the loss of each step. Works with one process or many."""
     criterion = nn.NLLLoss()
-    losses = []
-    for pixels, labels in batches:
+    for pixels, labels in loader:
         optimizer.zero_grad()
         loss = criterion(model(pixels), labels)
         loss.backward()
         optimizer.step()
-        losses.append(loss.detach())
-    return float(torch.stack(losses).mean())
+        yield loss.item()
 
 
 @torch.no_grad()
-def count_correct(model: nn.Module, data: Iterable[list[torch.Tensor]]) -> int:
-    return sum(int((model(pixels).argmax(dim=1) == labels).sum()) for pixels, labels in data)
+def is_correct(model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    return model(pixels).argmax(dim=1) == labels
 
 
 def train_together(args: argparse.Namespace, data: Splits | None = None) -> TrainingResult:
     """Trains on all ranks, by default on scikit-learn's digits."""
     train_set, test_set = data or load_data()
-    loader = hvd.DistributedDataLoader(
-        train_set, args.batch_size // hvd.size(), seed=args.seed, drop_last=True
-    )
-    # With even=False, every test sample is evaluated exactly once, without padding.
-    test_sampler = hvd.DistributedSampler(test_set, shuffle=False, even=False)
-    test_loader = DataLoader(test_set, batch_size=512, sampler=test_sampler)
-
     # The model differs between the ranks until wrap_optimizer copies that of rank 0.
     model = make_model(args.seed + hvd.rank(), pixels=train_set.tensors[0].shape[1])
-    optimizer = make_optimizer(model, args)
-    optimizer = hvd.wrap_optimizer(optimizer, model)
+    optimizer = hvd.wrap_optimizer(make_optimizer(model, args), model)
+    loader = hvd.wrap_loader(make_loader(train_set, args), optimizer)
+    test_loader = hvd.wrap_loader(DataLoader(test_set, TEST_BATCH_SIZE))
 
+    samples = len(loader) * args.batch_size
     with ProgressReporter(args.epochs, len(loader)) as report:
         seconds = 0.0
         for epoch in range(1, args.epochs + 1):
             start = time.perf_counter()
-            loss = hvd.metric_average(train_epoch(model, optimizer, report.track(loader)))
+            averages = hvd.MetricAverager("loss")
+            for part_loss in report.track(train_epoch(model, optimizer, loader)):
+                averages.update(loss=part_loss, count=loader.part_size)
+            loss = averages.compute()["loss"]
             elapsed = time.perf_counter() - start
             seconds += elapsed
-            correct = hvd.allreduce(torch.tensor(count_correct(model, test_loader)), op=hvd.Sum)
-            accuracy = correct.item() / len(test_set)
-            samples = len(loader) * loader.batch_size * hvd.size()
+            # gather() returns the results of the whole batch, with each sample exactly once.
+            correct = [test_loader.gather(is_correct(model, *batch)) for batch in test_loader]
+            accuracy = float(torch.cat(correct).float().mean())
             report.epoch(epoch, loss, accuracy, samples / elapsed)
     return TrainingResult(model, loss, accuracy, samples * args.epochs / seconds)
 
 
 def train_alone(args: argparse.Namespace, data: Splits | None = None) -> TrainingResult:
-    """Trains in this process only, on the same global batches in the same order."""
+    """Trains in this process only, without hora."""
     train_set, test_set = data or load_data()
-    batch_size = args.batch_size // hvd.size() * hvd.size()
-    sampler = hvd.DistributedSampler(
-        train_set, num_replicas=1, rank=0, seed=args.seed, drop_last=True
-    )
-    batches_per_epoch = len(train_set) // hvd.size() // (batch_size // hvd.size())
     model = make_model(args.seed, pixels=train_set.tensors[0].shape[1])
     optimizer = make_optimizer(model, args)
+    loader = make_loader(train_set, args)
+    test_loader = DataLoader(test_set, TEST_BATCH_SIZE)
+
     seconds = 0.0
-    for epoch in range(args.epochs):
-        sampler.set_epoch(epoch)
-        order = list(sampler)[: batches_per_epoch * batch_size]
-        loader = DataLoader(Subset(train_set, order), batch_size=batch_size)
+    for _ in range(args.epochs):
         start = time.perf_counter()
-        loss = train_epoch(model, optimizer, loader)
+        loss = statistics.fmean(train_epoch(model, optimizer, loader))
         seconds += time.perf_counter() - start
-    accuracy = count_correct(model, DataLoader(test_set, batch_size=512)) / len(test_set)
-    return TrainingResult(model, loss, accuracy, len(order) * args.epochs / seconds)
+        correct = [is_correct(model, *batch) for batch in test_loader]
+        accuracy = float(torch.cat(correct).float().mean())
+    samples = len(loader) * args.batch_size
+    return TrainingResult(model, loss, accuracy, samples * args.epochs / seconds)
 
 
 class ProgressReporter:
@@ -318,9 +317,9 @@ class ProgressReporter:
         if self._bar:
             self._bar.stop()
 
-    def track(self, batches: Iterable[list[torch.Tensor]]) -> Iterator[list[torch.Tensor]]:
-        for batch in batches:
-            yield batch
+    def track(self, losses: Iterable[float]) -> Iterator[float]:
+        for loss in losses:
+            yield loss
             if self._bar:
                 self._bar.advance(self._task)
 
@@ -353,15 +352,13 @@ def main() -> None:
     args = parse_arguments()
     torch.set_num_threads(1)  # more threads only slow down a model this small
     hvd.init()
-    if not 0 < hvd.size() <= args.batch_size:
-        raise SystemExit(f"--batch-size {args.batch_size} is less than one sample per rank")
     directory = Path(os.path.expanduser(args.data_dir))
     try:
         data = load_mnist(directory, args.data_url) if args.dataset == "mnist" else load_data()
     except DatasetError as error:
         raise SystemExit(str(error)) from None
     samples = len(data[0])
-    if args.batch_size // hvd.size() > samples // hvd.size():
+    if args.batch_size > samples:
         raise SystemExit(f"--batch-size {args.batch_size} exceeds the {samples} training samples")
     distributed = train_together(args, data)
     # The other ranks have finished, so they do not affect the timing of the baseline.

@@ -12,10 +12,11 @@ import hora.torch as hvd
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 STEPS = 200
 SYNC_EVERY = 20
-BATCH_SIZE = 16
+PART_SIZE = 16  # samples per rank and step
 TEST_SIZE = 450
 
 
@@ -38,11 +39,12 @@ def train(group: hvd.ProcessSet, algorithm: hvd.Strategy) -> float:
         algorithm=algorithm,
     )
     hvd.broadcast_parameters(model, root_rank=0)
-    generator = torch.Generator().manual_seed(hvd.rank())
-    for _ in range(STEPS):
-        indices = torch.randint(TEST_SIZE, len(labels), (BATCH_SIZE,), generator=generator)
+    train_set = TensorDataset(pixels[TEST_SIZE:], labels[TEST_SIZE:])
+    batch_size = PART_SIZE * hvd.size()  # the averages below assume equal parts
+    sampler = RandomSampler(train_set, num_samples=STEPS * batch_size)
+    for inputs, targets in hvd.wrap_loader(DataLoader(train_set, batch_size, sampler=sampler)):
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
+        nn.functional.cross_entropy(model(inputs), targets).backward()
         gradients = [parameter.grad for parameter in model.parameters()]
         hvd.grouped_allreduce_(gradients, name="group_gradients", process_set=group)
         optimizer.step()

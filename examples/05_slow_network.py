@@ -14,6 +14,7 @@ import hora.torch as hvd
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 STEPS = 150
 BATCH_SIZE = 64
@@ -32,13 +33,12 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, codec: hvd.Codec | None) -
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model, compression=codec or hvd.Compression.none)
-    generator = torch.Generator().manual_seed(hvd.rank())
-    for _ in range(STEPS):
-        indices = torch.randint(
-            TEST_SIZE, len(labels), (BATCH_SIZE // hvd.size(),), generator=generator
-        )
+    train_set = TensorDataset(pixels[TEST_SIZE:], labels[TEST_SIZE:])
+    sampler = RandomSampler(train_set, num_samples=STEPS * BATCH_SIZE)
+    loader = hvd.wrap_loader(DataLoader(train_set, BATCH_SIZE, sampler=sampler), optimizer)
+    for inputs, targets in loader:
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
+        nn.functional.cross_entropy(model(inputs), targets).backward()
         optimizer.step()
     return float((model(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean())
 

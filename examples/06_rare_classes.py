@@ -1,4 +1,4 @@
-"""Oversamples rare classes with a weighted distributed data loader.
+"""Oversamples rare classes with PyTorch's WeightedRandomSampler, which wrap_loader keeps.
 
     horarun -np 2 python examples/06_rare_classes.py
 
@@ -10,7 +10,7 @@ import hora.torch as hvd
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 EPOCHS = 4
 BATCH_SIZE = 32
@@ -34,13 +34,13 @@ def load_data() -> tuple[TensorDataset, TensorDataset]:
     return TensorDataset(*images[kept]), TensorDataset(*images[rare])
 
 
-def train(train_set: TensorDataset, test_set: TensorDataset, weights: torch.Tensor | None) -> float:
+def train(loader: DataLoader, test_set: TensorDataset) -> float:
     """Trains on all ranks and returns the test accuracy."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
-    loader = hvd.DistributedDataLoader(train_set, BATCH_SIZE // hvd.size(), weights=weights)
+    loader = hvd.wrap_loader(loader, optimizer)
     for _ in range(EPOCHS):
         for inputs, targets in loader:
             optimizer.zero_grad()
@@ -54,8 +54,9 @@ def main() -> None:
     hvd.init()
     train_set, test_set = load_data()
     labels = train_set.tensors[1]
-    balanced = train(train_set, test_set, weights=1 / labels.bincount()[labels])
-    unweighted = train(train_set, test_set, weights=None)
+    sampler = WeightedRandomSampler(1 / labels.bincount()[labels], num_samples=len(labels))
+    balanced = train(DataLoader(train_set, BATCH_SIZE, sampler=sampler), test_set)
+    unweighted = train(DataLoader(train_set, BATCH_SIZE, shuffle=True), test_set)
     hvd.print_rank0(
         f"accuracy on the rare digits: {balanced:.2f} with weights, {unweighted:.2f} without"
     )

@@ -12,6 +12,7 @@ import hora.torch as hvd
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 SHARDS = 2
 WIDTH = 128
@@ -38,13 +39,13 @@ class ShardedMLP(nn.Module):
         return nn.functional.linear(hidden, self.weight2, self.bias2)
 
 
-def batches() -> list[tuple[torch.Tensor, torch.Tensor]]:
+def make_loader() -> DataLoader:
+    """Returns a loader with a fixed seed, because the shards of a replica need the same samples."""
     digits = load_digits()
-    pixels = torch.tensor(digits.data / 16).float()
-    labels = torch.tensor(digits.target)
+    dataset = TensorDataset(torch.tensor(digits.data / 16).float(), torch.tensor(digits.target))
     generator = torch.Generator().manual_seed(0)
-    indices = torch.randint(len(labels), (STEPS, BATCH_SIZE), generator=generator)
-    return [(pixels[batch], labels[batch]) for batch in indices]
+    sampler = RandomSampler(dataset, num_samples=STEPS * BATCH_SIZE, generator=generator)
+    return DataLoader(dataset, BATCH_SIZE, sampler=sampler)
 
 
 def train_distributed() -> tuple[list[float], int]:
@@ -60,20 +61,19 @@ def train_distributed() -> tuple[list[float], int]:
     model = ShardedMLP(shard, SHARDS)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model, process_set=data_parallel_sets[shard])
+    # The loader divides each batch among the optimizer's process set: one part for each replica.
+    loader = hvd.wrap_loader(make_loader(), optimizer)
     losses = []
-    for pixels, labels in batches():
+    for pixels, labels in loader:
         optimizer.zero_grad()
         scores = hvd.allreduce(
-            model(pixels[replica::replicas]),
-            name="scores",
-            op=hvd.Sum,
-            process_set=tensor_parallel_sets[replica],
+            model(pixels), name="scores", op=hvd.Sum, process_set=tensor_parallel_sets[replica]
         )
-        loss = nn.functional.cross_entropy(scores, labels[replica::replicas])
+        sample_losses = nn.functional.cross_entropy(scores, labels, reduction="none")
         # Every shard computes this loss, and the backward pass of allreduce sums their gradients.
-        (loss / SHARDS).backward()
+        (sample_losses.mean() / SHARDS).backward()
         optimizer.step()
-        losses.append(hvd.metric_average(loss))
+        losses.append(loader.gather(sample_losses).mean().item())
     return losses, sum(parameter.numel() for parameter in model.parameters())
 
 
@@ -81,7 +81,7 @@ def train_single_process() -> tuple[list[float], int]:
     model = ShardedMLP()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     losses = []
-    for pixels, labels in batches():
+    for pixels, labels in make_loader():
         optimizer.zero_grad()
         loss = nn.functional.cross_entropy(model(pixels), labels)
         loss.backward()

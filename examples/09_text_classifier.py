@@ -171,29 +171,32 @@ def encode(texts: Texts, vocab: dict[str, int]) -> TensorDataset:
 def train(model: nn.Module, training: TensorDataset, args: argparse.Namespace) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), args.lr, fused=True)
     optimizer = hvd.wrap_optimizer(optimizer, model)
-    loader = hvd.DistributedDataLoader(training, args.batch_size // hvd.size(), drop_last=True)
+    loader = DataLoader(training, args.batch_size, shuffle=True, drop_last=True)
+    loader = hvd.wrap_loader(loader, optimizer)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, args.lr, args.epochs * len(loader))
     model.train()
     for epoch in range(1, args.epochs + 1):
+        averages = hvd.MetricAverager("loss")
         for tokens, labels in loader:
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(model(tokens), labels)
             loss.backward()
             optimizer.step()
             scheduler.step()
-        hvd.print_rank0(f"epoch {epoch}: loss {hvd.metric_average(loss):.3f}")
+            averages.update(loss=loss, count=loader.part_size)
+        hvd.print_rank0(f"epoch {epoch}: loss {averages.compute()['loss']:.3f}")
 
 
 @torch.no_grad()
 def classify(model: nn.Module, test: TensorDataset) -> torch.Tensor:
-    """Classifies this rank's shard and returns the (label, prediction) rows of all ranks."""
+    """Returns a (label, prediction) row for each sample. Each rank classifies its part."""
     model.eval()
-    sampler = hvd.DistributedSampler(test, shuffle=False, even=False)
-    output = [
-        torch.stack([labels, model(tokens).argmax(1)], dim=1)
-        for tokens, labels in DataLoader(test, 256, sampler=sampler)
+    loader = hvd.wrap_loader(DataLoader(test, 256))
+    rows = [
+        loader.gather(torch.stack([labels, model(tokens).argmax(1)], dim=1))
+        for tokens, labels in loader
     ]
-    return hvd.allgather(torch.cat(output))
+    return torch.cat(rows)
 
 
 def naive_bayes_accuracy(training: Texts, test: Texts) -> float:
@@ -211,10 +214,9 @@ def main() -> None:
     names, training, test = load_texts()
     training = training[: args.samples]
     test = test[: args.samples]
-    if not hvd.size() <= args.batch_size <= len(training):
+    if args.batch_size > len(training):
         raise SystemExit(
-            f"--batch-size {args.batch_size} must be between the number of ranks ({hvd.size()}) "
-            f"and the number of training samples ({len(training)})"
+            f"--batch-size {args.batch_size} exceeds the {len(training)} training samples"
         )
     torch.manual_seed(1 + hvd.rank())  # gives each rank its own dropout masks
     if args.model is None:

@@ -2,8 +2,8 @@
 
     horarun -np 2 python examples/10_character_gpt.py
 
-The text comes from Python's help(), so nothing is downloaded. In each step, every rank samples its
-own BATCH_SIZE sequences, so two ranks see twice as much text in the same number of steps.
+The text comes from Python's help(), so nothing is downloaded. In each step, the ranks divide one
+batch of random sequences, so the result is the same for any number of ranks, up to rounding.
 """
 
 from pydoc_data.topics import topics
@@ -11,13 +11,14 @@ from pydoc_data.topics import topics
 import hora.torch as hvd
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, RandomSampler
 
 CONTEXT = 32
 WIDTH = 64
 HEADS = 4
 LAYERS = 1  # more layers do not help in so few steps
 STEPS = 200
-BATCH_SIZE = 16
+BATCH_SIZE = 32
 LR = 1e-2
 
 
@@ -51,17 +52,32 @@ def train(model: nn.Module, text: torch.Tensor) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), LR, fused=True)
     optimizer = hvd.wrap_optimizer(optimizer, model)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, LR, STEPS)
-    generator = torch.Generator().manual_seed(hvd.rank())  # each rank samples different sequences
-    for step in range(1, STEPS + 1):
-        starts = torch.randint(len(text) - CONTEXT, (BATCH_SIZE, 1), generator=generator)
+    sequences = text.unfold(0, CONTEXT + 1, 1)
+    sampler = RandomSampler(sequences, replacement=True, num_samples=STEPS * BATCH_SIZE)
+    loader = hvd.wrap_loader(DataLoader(sequences, BATCH_SIZE, sampler=sampler), optimizer)
+    averages = hvd.MetricAverager("loss")
+    for step, batch in enumerate(loader, 1):
         optimizer.zero_grad()
-        loss = compute_loss(model, text[starts + torch.arange(CONTEXT + 1)])
+        loss = compute_loss(model, batch)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         scheduler.step()
+        averages.update(loss=loss, count=loader.part_size)
         if step % 50 == 0:
-            hvd.print_rank0(f"step {step}: loss {hvd.metric_average(loss):.2f}")
+            hvd.print_rank0(f"step {step}: loss {averages.compute()['loss']:.2f}")
+            averages.reset()
+
+
+@torch.no_grad()
+def evaluate(model: nn.Module, text: torch.Tensor) -> float:
+    """Returns the mean loss of the text. Each rank evaluates its part."""
+    model.eval()
+    loader = hvd.wrap_loader(DataLoader(text.unfold(0, CONTEXT + 1, CONTEXT), 256))
+    averages = hvd.MetricAverager("loss")
+    for batch in loader:
+        averages.update(loss=compute_loss(model, batch), count=loader.part_size)
+    return averages.compute()["loss"]
 
 
 def bigram_loss(text: torch.Tensor, test_text: torch.Tensor, characters: int) -> float:
@@ -93,9 +109,7 @@ def main() -> None:
     torch.manual_seed(1)
     model = GPT(len(characters))
     train(model, text)
-    sequences = test_text.unfold(0, CONTEXT + 1, CONTEXT)[hvd.rank() :: hvd.size()]
-    with torch.no_grad():
-        loss = hvd.metric_average(compute_loss(model.eval(), sequences))
+    loss = evaluate(model, test_text)
     if hvd.rank() == 0:
         baseline = bigram_loss(text, test_text, len(characters))
         print(f"test loss {loss:.2f}; bigram baseline {baseline:.2f}")

@@ -12,7 +12,7 @@ import hora.torch as hvd
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 RANKS = 2
 EPOCHS = 3
@@ -31,7 +31,7 @@ def train(lr: float) -> float:
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
     train_set = TensorDataset(pixels[TEST_SIZE:], labels[TEST_SIZE:])
-    loader = hvd.DistributedDataLoader(train_set, BATCH_SIZE // hvd.size())
+    loader = hvd.wrap_loader(DataLoader(train_set, BATCH_SIZE, shuffle=True), optimizer)
     for _ in range(EPOCHS):
         for inputs, targets in loader:
             optimizer.zero_grad()

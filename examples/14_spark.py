@@ -5,7 +5,7 @@
     spark-submit --master yarn examples/14_spark.py hdfs:///digits
 
 Spark writes the samples to the given folder, which all hosts must be able to read (default: a local
-temporary folder). Then it starts one task per rank, and each rank trains on its own shard.
+temporary folder). Then it starts one task per rank, and the ranks divide each batch.
 """
 
 import sys
@@ -19,7 +19,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.functions import transform
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 RANKS = 2
 EPOCHS = 5
@@ -48,7 +48,8 @@ def train(folder: str) -> float:
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
-    loader = hvd.DistributedDataLoader(read(f"{folder}/training"), BATCH_SIZE // hvd.size())
+    loader = DataLoader(read(f"{folder}/training"), BATCH_SIZE, shuffle=True)
+    loader = hvd.wrap_loader(loader, optimizer)
     for _ in range(EPOCHS):
         for pixels, labels in loader:
             optimizer.zero_grad()

@@ -48,33 +48,18 @@ def check_training(folder: Path, ranks: int, *configs: str) -> None:
                 torch.equal(actual, expected) for actual, expected in zip(first, other, strict=True)
             ]
             assert all(same), f"rank {rank} over {config}"
-        for actual, expected in zip(first, _reference_parameters(ranks), strict=True):
+        for actual, expected in zip(first, _reference_parameters(), strict=True):
             assert float((actual - expected).abs().max()) <= TOLERANCE, config
 
 
 @functools.cache
-def _reference_parameters(ranks: int) -> list[torch.Tensor]:
-    """Returns the parameters of one process trained on the batches of ``ranks`` ranks."""
+def _reference_parameters() -> list[torch.Tensor]:
+    """Returns the parameters that one process reaches without hora."""
     spec = importlib.util.spec_from_file_location("digits_example", EXAMPLE)
     assert spec and spec.loader
     example: Any = importlib.util.module_from_spec(spec)
     sys.modules["digits_example"] = example
     spec.loader.exec_module(example)
-    example.hvd = _Size(example.hvd, ranks)
     torch.set_num_threads(1)
     outcome = example.train_alone(argparse.Namespace(**_SETTINGS))
     return [parameter.detach() for parameter in outcome.model.parameters()]
-
-
-class _Size:
-    """A proxy of ``hora.torch`` that overrides ``size()``."""
-
-    def __init__(self, hvd: Any, ranks: int) -> None:
-        self._hvd = hvd
-        self._ranks = ranks
-
-    def size(self) -> int:
-        return self._ranks
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._hvd, name)
