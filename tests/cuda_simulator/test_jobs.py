@@ -75,6 +75,30 @@ def test_group_between_hosts_stages_on_all_ranks_if_two_share_a_gpu():
     assert "call hvd.set_device()" in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("preparation", "expected"),
+    [
+        ("", "rank"),
+        ("torch.cuda.set_device(2 - rank)", "2 - rank"),
+        ("torch.ones(1, device=f'cuda:{2 - rank}')", "2 - rank"),
+    ],
+    ids=["default", "selected", "used"],
+)
+def test_object_arrives_on_the_gpu_of_the_rank_before_any_gpu_operation(preparation, expected):
+    script = f"""
+import torch, hora.torch as hvd
+
+hvd.init()
+rank = hvd.rank()
+{preparation}
+own = torch.ones(1, device=f"cuda:{{{expected}}}") if rank == 0 else None
+assert hvd.broadcast_object(own, 0).device.index == {expected}
+assert [gpu for gpu in range(3) if torch.cuda.max_memory_allocated(gpu)] == [{expected}]
+"""
+    result = run(script, "horarun", "-np", "3", CUDA_SIMULATOR_DEVICES="3")
+    assert result.returncode == 0, result.stderr
+
+
 def test_nccl_starts_on_a_stack_of_8_mib_if_the_default_is_smaller():
     script = """
 import torch, cuda_simulator, hora.torch as hvd

@@ -18,7 +18,7 @@ from hora.torch.operations.broadcasts import broadcast_async_
 from hora.torch.operations.handle import wait_all
 from hora.torch.operations.tensors import dense
 from hora.torch.serialization import (
-    cuda_tensors_on_current_gpu,
+    cuda_tensors_on_own_gpu,
     decode,
     encode,
     fill,
@@ -49,7 +49,8 @@ def broadcast_object(
     The object is pickled, with cloudpickle if it is installed, so the script's functions and
     classes work too. Unpickling can run arbitrary code. The sender is authenticated with the job
     key, but pass ``allow_pickle=False`` if the object itself may contain untrusted data. CUDA
-    tensors arrive on the receiver's current GPU, or on the CPU if the receiver has no GPU.
+    tensors arrive on the receiver's current GPU. If the script has not selected one, they arrive on
+    the GPU that it uses, by default ``device()``. Without a GPU, they arrive on the CPU.
 
     Args:
         obj: The object to send. Ignored on all ranks but the root.
@@ -65,7 +66,7 @@ def broadcast_object(
     if not objects.may_pickle(allow_pickle):
         make = partial(_check_implicit_plain, obj, allow_pickle)
         return broadcast_plain(make, root_rank, "the object", name, process_set)
-    with cuda_tensors_on_current_gpu():
+    with cuda_tensors_on_own_gpu():
         return objects.broadcast_object(obj, root_rank, name, process_set, allow_pickle=True)
 
 
@@ -83,7 +84,7 @@ def allgather_object(
     names the ranks concerned.
     """
     if objects.may_pickle(allow_pickle):
-        with cuda_tensors_on_current_gpu():
+        with cuda_tensors_on_own_gpu():
             return objects.allgather_object(obj, name, process_set, allow_pickle=True)
 
     def serialize(value: Any) -> bytes:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from hora.core import plain_data
+from hora.torch.operations.devices import receiving_gpu
 from hora.torch.operations.tensors import MOVABLE, bytes_of, check_tensor, dense
 
 _is_receiving = ContextVar("is_receiving", default=False)
@@ -63,11 +64,11 @@ def decode(text: bytes) -> tuple[Any, list[TensorSpec]]:
 def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
     """Replaces each ``TensorSpec`` in decoded data with its CPU tensor from ``tensors``.
 
-    A tensor that was on the sender's GPU is moved to the current GPU, if there is one.
+    A tensor that was on the sender's GPU is moved to this rank's GPU, if there is one.
     """
     if isinstance(data, TensorSpec):
         tensor = tensors[data.index]
-        return tensor.to("cuda") if data.on_gpu and torch.cuda.is_available() else tensor
+        return tensor.to(receiving_gpu()) if data.on_gpu and torch.cuda.is_available() else tensor
     if isinstance(data, dict):
         return type(data)({key: fill(value, tensors) for key, value in data.items()})
     if isinstance(data, (list, tuple)):
@@ -106,8 +107,8 @@ def from_bytes(content: bytes | memoryview) -> Any:
 
 
 @contextmanager
-def cuda_tensors_on_current_gpu() -> Iterator[None]:
-    """Makes this thread unpickle CUDA tensors onto its current GPU instead of the sender's."""
+def cuda_tensors_on_own_gpu() -> Iterator[None]:
+    """Makes this thread unpickle CUDA tensors onto this rank's GPU instead of the sender's."""
     _register_deserializer()
     token = _is_receiving.set(True)
     try:
@@ -119,10 +120,10 @@ def cuda_tensors_on_current_gpu() -> Iterator[None]:
 @functools.cache
 def _register_deserializer() -> None:
     # A tensor is unpickled by torch.load. PyTorch's own CUDA deserializer has priority 20.
-    torch.serialization.register_package(19, lambda storage: None, _restore_on_current_gpu)
+    torch.serialization.register_package(19, lambda storage: None, _restore_on_own_gpu)
 
 
-def _restore_on_current_gpu(storage: Any, location: str) -> Any:
+def _restore_on_own_gpu(storage: Any, location: str) -> Any:
     if not _is_receiving.get() or not location.startswith("cuda"):
         return None
-    return storage.cuda() if torch.cuda.is_available() else storage
+    return storage.cuda(receiving_gpu().index) if torch.cuda.is_available() else storage

@@ -137,8 +137,9 @@ NAMES = {
         "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",
         "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
         "torch.optim.Optimizer()": """
-            _optimizer_state_dict_post_hooks _optimizer_step_post_hooks
-            _optimizer_step_pre_hooks""",
+            _optimizer_load_state_dict_post_hooks _optimizer_load_state_dict_pre_hooks
+            _optimizer_state_dict_post_hooks _optimizer_state_dict_pre_hooks
+            _optimizer_step_post_hooks _optimizer_step_pre_hooks""",
         "torch.optim.lr_scheduler.LRScheduler()": "_opt_called",
         "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
         "torch.utils.data.DataLoader()": "_get_iterator _index_sampler _iterator",
@@ -147,10 +148,11 @@ NAMES = {
             _dataset _index_sampler _num_yielded _persistent_workers""",
         "torch.utils._python_dispatch": "TorchDispatchMode",
     },
-    # hora works without these: it tests for them, only sets them, or uses them in old versions.
+    # hora works without these: it tests for them, only sets them, or uses them in old versions
+    # or in CUDA builds.
     "optional": {
         "torch": "_dynamo.variables.distributed.ProcessGroupVariable",
-        "torch._C": "_storage_Use_Count",
+        "torch._C": "_cuda_hasPrimaryContext _storage_Use_Count",
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",

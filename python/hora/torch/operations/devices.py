@@ -49,6 +49,21 @@ def set_device(device: int | str | torch.device | None = None) -> torch.device:
     return chosen
 
 
+def receiving_gpu() -> torch.device:
+    """Returns the GPU for a CUDA tensor that comes from another process.
+
+    That is PyTorch's current GPU, unless it is the default, cuda:0, which may belong to another
+    rank. Then it is ``device()``, or the first GPU in use if the process has used only other GPUs.
+    """
+    current = torch.cuda.current_device()
+    if current != 0 or not runtime.is_initialized():
+        return torch.device("cuda", current)
+    own = device()
+    is_in_use = torch._C._cuda_hasPrimaryContext  # type: ignore[attr-defined]
+    used = filter(is_in_use, [own.index, *range(torch.cuda.device_count())])
+    return torch.device("cuda", next(used, own.index))
+
+
 def record_current_stream(tensor: torch.Tensor) -> None:
     """Prevents reuse of a CUDA tensor's memory until the current stream's pending work is done."""
     if tensor.is_cuda:

@@ -21,6 +21,7 @@ from hora.torch.elastic.distributed.fsdp import has_shards, uses_dtensors
 from hora.torch.elastic.state.in_place import can_overwrite
 from hora.torch.elastic.state.shards import Shards
 from hora.torch.operations.broadcasts import broadcast_
+from hora.torch.operations.devices import receiving_gpu
 from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 
 Extra = dict[str, Any]
@@ -218,7 +219,9 @@ class ScalerEntry(RankLocalEntry):
             return
         if scaler._scale is None and extra["is_cuda"] is not None:  # update() needs the tensor
             is_cuda = extra["is_cuda"] and torch.cuda.is_available()
-            scaler._lazy_init_scale_growth_tracker(torch.device("cuda" if is_cuda else "cpu"))
+            scaler._lazy_init_scale_growth_tracker(
+                receiving_gpu() if is_cuda else torch.device("cpu")
+            )
         scaler._per_optimizer_states.clear()
         for name, (stage, flags) in extra["optimizers"].items():
             scaler._per_optimizer_states[id(self.objects[name])] = {
