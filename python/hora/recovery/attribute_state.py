@@ -18,6 +18,7 @@ from hora.recovery.attributes import is_library_class
 from hora.recovery.fingerprints import trainable_names
 from hora.recovery.loader_state import GENERATORS
 from hora.torch.elastic.storage.replication import digest_of
+from hora.torch.optimizer.nested_optimizers import preserving_identity
 
 _MAX_VALUES = 200_000  # in one attribute
 _MAX_DEPTH = 3  # of the objects that a model or a callback holds
@@ -116,7 +117,8 @@ class AttributeState:
                 setattr(found[path].holder, found[path].name, value)
         for path, state in saved["states"].items():
             if path in found and isinstance(found[path].value, _STATEFUL):
-                found[path].value.load_state_dict(state)
+                with preserving_identity(found[path].value):
+                    found[path].value.load_state_dict(state)
             else:
                 lost.append(path)
         reasons = [f"hora cannot restore {path}. Save it in the checkpoint" for path in lost]

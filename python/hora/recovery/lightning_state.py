@@ -17,6 +17,7 @@ from torch.nn.utils import prune
 
 from hora.elastic import references
 from hora.recovery.attribute_state import AttributeState, Owner
+from hora.torch.optimizer.nested_optimizers import preserving_identity
 
 _PRUNED = ("_orig", "_mask")
 _CONNECTOR_FIELDS = (
@@ -199,7 +200,7 @@ class TrainingState:
                 optimizer.param_groups = []
                 for names in groups:
                     optimizer.add_param_group({"params": [parameters[name] for name in names]})
-        with self._loading(checkpoint):
+        with self._loading(checkpoint), preserving_identity(*self._trainer.optimizers):
             self._connector.restore_optimizers_and_schedulers()
         lost = set(saved["kinds"]) - set(self._optimizer_kinds())
         return [

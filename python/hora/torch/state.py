@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,7 +17,8 @@ from hora.torch.operations.broadcasts import broadcast_async, broadcast_async_
 from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.tensors import may_overlap
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
-from hora.torch.optimizer_state import load_optimizer_state
+from hora.torch.optimizer_state import load_optimizer_state, portable_state
+from hora.torch.sparse_broadcast import SPARSE_LAYOUTS, broadcast_sparse_
 
 __all__ = ["broadcast_optimizer_state", "broadcast_parameters"]
 
@@ -33,6 +35,7 @@ def broadcast_parameters(
     Args:
         params: A module (all parameters and buffers), a ``state_dict``, or an iterable of (name,
             tensor) pairs or of tensors. Unnamed tensors match by position. None is skipped.
+            Only a module may have sparse tensors.
         root_rank: The sender's global rank.
         process_set: The ranks that take part.
 
@@ -47,13 +50,28 @@ def broadcast_parameters(
                 f"'{name}' is of type {type(value).__name__}; only tensors can be overwritten in "
                 "place. Leave it out and send it with broadcast_object"
             )
-    wait_all([_start_broadcast(name, value, root_rank, process_set) for name, value in pairs])
+        if value.layout in SPARSE_LAYOUTS and not isinstance(params, torch.nn.Module):
+            raise UsageError(
+                f"broadcast_parameters: '{name}' is sparse, so the root's values may need new "
+                "memory, which an entry of a state_dict would not share with its module. Pass the "
+                "module itself"
+            )
+    broadcast_model_tensors(pairs, root_rank, process_set)
+
+
+def broadcast_model_tensors(tensors: _Named, root_rank: int, process_set: ProcessSet) -> None:
+    """Overwrites the parameters and buffers of a model, which may be sparse, with the root's."""
+    named = [(f"broadcast.parameters.{key}", tensor) for key, tensor in tensors]
+    sparse = {name: tensor for name, tensor in named if tensor.layout in SPARSE_LAYOUTS}
+    others = ((name, tensor) for name, tensor in named if name not in sparse)
+    wait_all([_start_broadcast(name, tensor, root_rank, process_set) for name, tensor in others])
+    for name in sorted(sparse):
+        broadcast_sparse_(sparse[name], root_rank, name, process_set)
 
 
 def _start_broadcast(
-    key: str, tensor: torch.Tensor, root_rank: int, process_set: ProcessSet
+    name: str, tensor: torch.Tensor, root_rank: int, process_set: ProcessSet
 ) -> Handle:
-    name = f"broadcast.parameters.{key}"
     if tensor.layout is not torch.strided or is_lazy(tensor) or not may_overlap(tensor):
         return broadcast_async_(tensor, root_rank, name, process_set)
 
@@ -81,7 +99,8 @@ def broadcast_optimizer_state(
     """Copies the root's optimizer state and hyperparameters to every rank of the set.
 
     Works with every optimizer in ``torch.optim``, including on ranks that have no state yet.
-    Numbers remain numbers and tensors keep their dtype. No step is taken, so parameters, step
+    Numbers remain numbers and tensors keep their dtype. ``param_groups`` and ``state`` remain the
+    same objects, which an inner optimizer may share. No step is taken, so parameters, step
     counts and gradients are unaffected, except that a ``DistributedOptimizer`` fills in missing
     gradients with zeros, as in Horovod, unless it comes from ``wrap_optimizer``.
 
@@ -95,14 +114,11 @@ def broadcast_optimizer_state(
     """
     if isinstance(optimizer, DistributedOptimizer) and optimizer._reducer.is_pending_in_place:
         optimizer._finish_pending()  # these reductions still change the residuals
+    state = partial(portable_state, optimizer)
     if allow_pickle:
-        received = broadcast_object(
-            optimizer.state_dict(), root_rank, process_set=process_set, allow_pickle=True
-        )
+        received = broadcast_object(state(), root_rank, process_set=process_set, allow_pickle=True)
     else:
-        received = broadcast_plain(
-            optimizer.state_dict, root_rank, "optimizer.state_dict()", process_set=process_set
-        )
+        received = broadcast_plain(state, root_rank, "optimizer.state_dict()", None, process_set)
     # Loading restarts a strategy's exchanges, which the root must do together with the others.
     if runtime.rank() != root_rank or "hvd" in received:
         load_optimizer_state(optimizer, received)

@@ -21,11 +21,11 @@ from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.optimizer import BackwardReducingOptimizer
 from hora.torch.optimizer.backward.running_statistics import RunningStatistics
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
-from hora.torch.optimizer.parameter_names import default_names, parameters_of
+from hora.torch.optimizer.parameter_names import default_names, distinct_parameters
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE
 from hora.torch.optimizer.replica_check import allreduce_max, digest_of
-from hora.torch.optimizer_state import load_optimizer_state
-from hora.torch.state import broadcast_parameters
+from hora.torch.optimizer_state import load_optimizer_state, portable_state
+from hora.torch.state import broadcast_model_tensors
 from hora.torch.sync_batch_norm import warn_of_local_layers
 from hora.torch_patches.dynamo import never_compile
 
@@ -55,6 +55,8 @@ def wrap_optimizer(
 
     Args:
         optimizer: The optimizer to wrap. It may hold a part of the model, and further parameters.
+            An earlier result of this call, for example from ``torch.load``, is returned itself. It
+            keeps its state, and gets the options of this call.
         model: The module that it trains. Pass several as ``torch.nn.ModuleList([a, b])``.
         average_running_stats: Whether ``step()`` averages the running statistics of the model's
             ``BatchNorm`` and ``InstanceNorm`` layers over the ranks, with the weights of the
@@ -70,14 +72,19 @@ def wrap_optimizer(
     _check_arguments(model, options)
     runtime.rank()  # raises before init()
     named: dict[str, torch.Tensor] = dict(model.named_parameters())
-    named |= _parameters_outside(optimizer, named.values())
-    wrapped = BackwardReducingOptimizer(optimizer, named.items(), **options)
+    if isinstance(optimizer, BackwardReducingOptimizer):
+        wrapped, optimizer = optimizer, optimizer._inner
+        named |= _parameters_outside(optimizer, named.values())
+        wrapped._reinitialize(named.items(), **options)
+    else:
+        named |= _parameters_outside(optimizer, named.values())
+        wrapped = BackwardReducingOptimizer(optimizer, named.items(), **options)
     if average_running_stats:
         wrapped._statistics = RunningStatistics.of(model)
     process_set = wrapped.process_set
     if not process_set.included():
         return wrapped
-    held = set(parameters_of(optimizer))
+    held = set(distinct_parameters(optimizer))
     wrapped._extra.other_parameters = {name: p for name, p in named.items() if p not in held}
     rounds.register(wrapped)
     tensors = named | dict(model.named_buffers())
@@ -120,7 +127,7 @@ def _parameters_outside(
     if not hasattr(optimizer, "param_groups"):
         return {}  # the constructor explains the error
     known = set(of_model)
-    pairs = zip(default_names(optimizer), parameters_of(optimizer), strict=True)
+    pairs = zip(default_names(optimizer), distinct_parameters(optimizer), strict=True)
     return {f"optimizer.{name}": parameter for name, parameter in pairs if parameter not in known}
 
 
@@ -139,28 +146,33 @@ def _broadcast_state(
     for name, shape in shapes.items():
         if is_lazy(tensor := tensors[name]):  # the root has loaded a checkpoint, for example
             tensor.materialize(tuple(shape))
-    broadcast_parameters({name: tensors[name] for name in shapes}, root, process_set)
+    broadcast_model_tensors(((name, tensors[name]) for name in shapes), root, process_set)
     name = "wrap_optimizer.state"
+    own_state = partial(portable_state, optimizer)
     try:
-        state = broadcast_plain(optimizer.state_dict, root, "the state", name, process_set)
+        state = broadcast_plain(own_state, root, "the state", name, process_set)
     except UsageError:  # on all ranks: the state has other objects than plain data and tensors
-        state = broadcast_object(optimizer.state_dict(), root, name, process_set)
+        state = broadcast_object(own_state(), root, name, process_set)
     if runtime.rank() != root:
         load_optimizer_state(optimizer, state)
 
 
 def _require_same_names(tensors: dict[str, torch.Tensor], process_set: ProcessSet) -> None:
     """Raises on all ranks, because the broadcast of a tensor that some ranks lack would stall."""
-    digest = digest_of(sorted(tensors))
+    own = [
+        f"'{name}'" if each.layout is torch.strided else f"'{name}' in the layout {each.layout}"
+        for name, each in tensors.items()
+    ]
+    digest = digest_of(sorted(own))
     high, low = allreduce_max([digest, -digest], process_set, "wrap_optimizer.digest")
     if high == -low:
         return
-    lists = allgather_object(list(tensors), "wrap_optimizer.names", process_set)
+    lists = allgather_object(own, "wrap_optimizer.names", process_set)
     name = min(set().union(*lists) - set(lists[0]).intersection(*lists))
     having = [name in names for names in lists]
     ranks = process_set.ranks
     raise MismatchError(
-        f"wrap_optimizer: rank {ranks[having.index(True)]} has '{name}', which rank "
+        f"wrap_optimizer: rank {ranks[having.index(True)]} has {name}, which rank "
         f"{ranks[having.index(False)]} lacks. Build the same model and optimizer on all ranks"
     )
 
@@ -183,6 +195,6 @@ class _BroadcastOnFirstUse:
     def __call__(self, module: nn.Module, _inputs: object) -> None:
         self._handle.remove()
         process_set = self._process_set
-        tensors = _own_tensors(module, self._path)
-        broadcast = partial(broadcast_parameters, tensors, process_set.ranks[0], process_set)
+        tensors = _own_tensors(module, self._path).items()
+        broadcast = partial(broadcast_model_tensors, tensors, process_set.ranks[0], process_set)
         stages.run_if_together(broadcast, process_set)

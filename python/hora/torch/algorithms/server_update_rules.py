@@ -39,6 +39,11 @@ def rules_of(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Rule]:
             'ParameterServer(push="delta") to run it on the ranks'
         )
     for group in optimizer.param_groups:
+        if len(set(group["params"])) < len(group["params"]):
+            raise UsageError(
+                "parameter servers update a parameter once per step, but the optimizer lists one "
+                'twice. Remove the duplicate, or use ParameterServer(push="delta")'
+            )
         for option in ("amsgrad", "maximize", "differentiable"):
             if group.get(option):
                 raise UsageError(

@@ -14,6 +14,7 @@ from hora.errors import HoraError
 from hora.torch.algorithms.tensor_values import real_view
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.checksums import checksum
+from hora.torch.optimizer.nested_optimizers import preserving_identity
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
@@ -192,7 +193,8 @@ class SyncedParameters:
         self._outer = None
         if state["outer"] and self._make_outer is not None:
             self._outer = self._make_outer(self._copies.values())
-            self._outer.load_state_dict(copy.deepcopy(state["outer"]))
+            with preserving_identity(self._outer):
+                self._outer.load_state_dict(copy.deepcopy(state["outer"]))
 
     def _resize(self, parameter: torch.Tensor, old: torch.Tensor) -> None:
         """Gives the copy the parameter's new shape, and keeps the elements that both have."""

@@ -45,6 +45,7 @@ from hora.torch.optimizer.optimizer_settings import (
 )
 from hora.torch.optimizer.parameter_names import (
     default_names,
+    distinct_parameters,
     names_from_pairs,
     parameters_in,
     parameters_of,
@@ -204,7 +205,7 @@ class DistributedOptimizer(WrappedOptimizer):
         op = resolve_op(op)
         strategy = self._select_strategy(op, step_in_backward, algorithm)
         self._wrap(optimizer)
-        parameters = parameters_of(optimizer)
+        parameters = distinct_parameters(optimizer)
         settings = OptimizerSettings(
             compression_or_default(compression, op, process_set, parameters),
             backward_passes_per_step,
@@ -266,7 +267,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._joins = JoinWatcher(process_set)
         self._follows_join = False
         encoding = settings.encoding(names)
-        parameters = parameters_of(self._inner)
+        parameters = distinct_parameters(self._inner)
         set_id = self._set_id = encoding.op_options.process_set
         self._is_member = set_id == 0 or process_set.included()
         self._initial_groups = len(self._inner.param_groups)
@@ -375,13 +376,13 @@ class DistributedOptimizer(WrappedOptimizer):
     @property
     def _parameter_names(self) -> dict[torch.Tensor, str]:
         """The name of each parameter. Horovod's optimizer has the same attribute."""
-        return dict(zip(parameters_of(self._inner), self._names(), strict=True))
+        return dict(zip(distinct_parameters(self._inner), self._names(), strict=True))
 
     def _names(self) -> list[str]:
         """Returns the parameter names in the order of ``param_groups``."""
         self._sync_param_groups()
         names = self._reducer.names_by_parameter
-        return [names[parameter] for parameter in parameters_of(self._inner)]
+        return [names[parameter] for parameter in distinct_parameters(self._inner)]
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
@@ -584,7 +585,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if reducer.matches(self._inner.param_groups):
             return
         previous = reducer.parameters
-        current = parameters_of(self._inner)
+        current = distinct_parameters(self._inner)
         previous_ids = set(map(id, previous))
         current_ids = set(map(id, current))
         new = [parameter for parameter in current if id(parameter) not in previous_ids]
@@ -622,13 +623,13 @@ class DistributedOptimizer(WrappedOptimizer):
     def add_param_group(self, param_group: dict[str, Any], *more: Any, **options: Any) -> Any:
         """Adds a parameter group, named by group and index. Call it on every rank."""
         self._sync_param_groups()
-        before = len(parameters_of(self._inner))
+        before = len(distinct_parameters(self._inner))
         inner: Any = self._inner
         result = inner.add_param_group(param_group, *more, **options)
         names = default_names(self._inner)[before:]
         used_names = set(self._reducer.names)
         names = [f"added.{name}" if name in used_names else name for name in names]
-        self._add_parameters(names, parameters_of(self._inner)[before:])
+        self._add_parameters(names, distinct_parameters(self._inner)[before:])
         return result
 
     @never_compile
@@ -929,7 +930,7 @@ class DistributedOptimizer(WrappedOptimizer):
         names = self._names()
         del groups[self._initial_groups :]
         settings = self._settings._replace(process_set=process_set)
-        count = len(parameters_of(self._inner))
+        count = len(distinct_parameters(self._inner))
         self._reducer.feedback.load_state_dict({})
         others = self._strategy.other_parameters
         self._build(names[:count], settings, self._strategy_spec, self._reducer.close())
@@ -960,7 +961,14 @@ class DistributedOptimizer(WrappedOptimizer):
         settings = OptimizerSettings(*state["settings"])
         # Pickles of release 0.1 have no strategy; it follows from the operator and the class.
         strategy = state.get("strategy") or self._select_strategy(settings.op)
-        self._build(state["names"], settings, strategy)
+        # Up to release 0.6, a parameter that a group lists twice has two names and two indices.
+        names = list(dict.fromkeys(state["names"]))
+        unassigned = {name: index for index, name in enumerate(names)}
+        groups = [
+            [unassigned.pop(name) for i in group if (name := state["names"][i]) in unassigned]
+            for group in settings.groups
+        ]
+        self._build(names, settings._replace(groups=list(filter(None, groups))), strategy)
         if state.get("learnt"):
             self._strategy.load_state_dict(state["learnt"])
         self._reducer.feedback.load_state_dict(state.get("errors", {}))

@@ -11,7 +11,7 @@ from torch.nn.parameter import is_lazy
 
 from hora.errors import HoraError, UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.parameter_names import distinct_parameters
 from hora.torch.optimizer.partial_step import SplitCheck, global_state, restricted_copy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -64,7 +64,7 @@ class InBackward(Strategy):
         self._complete: set[int] = set()  # buckets that have all their gradients
         self._next = 0  # the first bucket that has not been submitted
         self._in_flight: deque[GradientGroup] = deque()
-        self._add_buckets(_buckets(parameters_of(self.optimizer)))
+        self._add_buckets(_buckets(distinct_parameters(self.optimizer)))
 
     def parameters_added(self, indices: range) -> None:
         """Adds one bucket for the new parameters."""

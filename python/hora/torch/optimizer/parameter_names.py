@@ -16,6 +16,11 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in parameters_in(group)]
 
 
+def distinct_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Like ``parameters_of``, but returns a parameter only once if a group lists it repeatedly."""
+    return list({id(parameter): parameter for parameter in parameters_of(optimizer)}.values())
+
+
 def parameters_in(group: dict[str, Any]) -> list[torch.Tensor]:
     """Returns the parameters of a group. Never starts a reduction; see ``GuardedParameters``."""
     parameters: list[torch.Tensor] = group["params"]
@@ -23,13 +28,14 @@ def parameters_in(group: dict[str, Any]) -> list[torch.Tensor]:
 
 
 def default_names(optimizer: torch.optim.Optimizer) -> list[str]:
-    """Returns the optimizer's own ``param_names`` if it has any, else "group0.param0" etc."""
-    names = []
+    """Names the ``distinct_parameters``: by ``param_names``, or else "group0.param0" etc."""
+    names: dict[int, str] = {}
     for number, group in enumerate(optimizer.param_groups):
         param_names = group.get("param_names")
-        for index in range(len(group["params"])):
-            names.append(param_names[index] if param_names else f"group{number}.param{index}")
-    return names
+        for index, parameter in enumerate(parameters_in(group)):
+            name = param_names[index] if param_names else f"group{number}.param{index}"
+            names.setdefault(id(parameter), name)
+    return list(names.values())
 
 
 def names_from_pairs(

@@ -25,8 +25,9 @@ from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.torch.optimizer.aliases import refers_to_itself
 from hora.torch.optimizer.independence import combines_parameters, creates_aliases
+from hora.torch.optimizer.nested_optimizers import inner_optimizers
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.parameter_names import distinct_parameters, parameters_of
 from hora.torch.optimizer.step_hooks import has_step_hooks, without_step_hooks
 
 # Subclasses are not included, because they can compute anything in their step.
@@ -229,7 +230,8 @@ def step_on(
 
 def step_on_all(optimizer: optim.Optimizer) -> None:
     """Runs the optimizer's step on all parameters, without hooks."""
-    with restricted_copy(optimizer, [(each, each) for each in parameters_of(optimizer)]) as part:
+    pairs = [(parameter, parameter) for parameter in distinct_parameters(optimizer)]
+    with restricted_copy(optimizer, pairs) as part:
         _step_without_hooks(part)
 
 
@@ -279,12 +281,8 @@ def _step_without_hooks(optimizer: optim.Optimizer) -> None:
 
 def _is_wrapper(optimizer: optim.Optimizer) -> bool:
     """Returns whether an attribute, or an item of one, is another optimizer."""
-    for value in vars(optimizer).values():
-        items = value.values() if isinstance(value, dict) else value
-        for item in items if isinstance(value, (dict, list, tuple)) else [value]:
-            if isinstance(item, optim.Optimizer):
-                return True
-    return not hasattr(optimizer, "_optimizer_state_dict_post_hooks")  # __init__ was skipped
+    skips_constructor = not hasattr(optimizer, "_optimizer_step_pre_hooks")
+    return skips_constructor or next(inner_optimizers(optimizer), None) is not None
 
 
 def _has_custom_dispatch(value: object) -> bool:

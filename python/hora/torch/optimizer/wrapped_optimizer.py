@@ -16,6 +16,7 @@ from typing import Any, ClassVar, TypeVar
 import torch
 
 from hora.errors import UsageError
+from hora.torch.optimizer.nested_optimizers import add_state_dict_hook_tables
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch_patches import callers
 
@@ -69,6 +70,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
                 f"{type(optimizer).__name__} has no param_groups, so its gradients are unknown. "
                 "If it wraps another optimizer, pass that one instead"
             )
+        add_state_dict_hook_tables(optimizer)
         self._inner = optimizer
 
     @property  # type: ignore[misc]

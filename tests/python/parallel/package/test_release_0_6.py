@@ -37,8 +37,11 @@ def assert_continues_like_an_uninterrupted_run(case, model, optimizer):
     torch.testing.assert_close(*results)
 
 
-def test_pickled_optimizer_continues_training(case, saved):
+@pytest.mark.parametrize("wraps_again", [False, True])
+def test_pickled_optimizer_continues_training(case, saved, wraps_again):
     model, optimizer = torch.load(io.BytesIO(saved["objects"]), weights_only=False)
+    if wraps_again:
+        optimizer = hvd.wrap_optimizer(optimizer, model, **make.OPTIONS[case])
     assert_continues_like_an_uninterrupted_run(case, model, optimizer)
 
 

@@ -34,7 +34,7 @@ from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.checksums import checksum
 from hora.torch.optimizer.aliases import find_overlap, state_tensors
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.parameter_names import distinct_parameters, parameters_of
 from hora.torch.optimizer.partial_step import (
     SplitCheck,
     global_state,
@@ -352,7 +352,7 @@ class ShardedUpdate(Strategy):
         """Returns whether the new state fits the shared memory, and the state of each piece."""
         optimizer = self.optimizer
         sharded = set(layout.parameters)
-        replicated = [p for p in parameters_of(optimizer) if p not in sharded]
+        replicated = [p for p in distinct_parameters(optimizer) if p not in sharded]
         fits = self._state.covers(layout)
         updated = []
         gradient: torch.Tensor | None  # of one share, averaged

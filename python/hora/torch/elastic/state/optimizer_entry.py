@@ -21,7 +21,7 @@ from hora.torch.elastic.state.entries import (
 )
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_in, parameters_of
-from hora.torch.optimizer_state import load_optimizer_state
+from hora.torch.optimizer_state import load_optimizer_state, portable_state
 
 
 def _torch_class_name(value: Any) -> str:
@@ -72,7 +72,7 @@ class OptimizerEntry(Entry):
             [names[id(parameter)] for parameter in parameters_in(group)]
             for group in self.value.param_groups
         ]
-        return self.value.state_dict(), extra
+        return portable_state(self.value), extra
 
     def _named_parameters(self) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
         """Returns the parameters that only this entry saves, and those that others save."""
@@ -119,7 +119,7 @@ class OptimizerEntry(Entry):
 
     def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
         """Broadcasts the ``state_dict``."""
-        state = share(self.value.state_dict)
+        state = share(lambda: portable_state(self.value))
         # Loading restarts a strategy's exchanges, which the root must do together with the others.
         if runtime.rank() != root or "hvd" in state:
             self.load(state, None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import wraps
@@ -14,6 +14,7 @@ from hora import runtime
 from hora._internal.stopwatch import stopwatch
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
+from hora.torch.compression import Compression
 from hora.torch.optimizer.backward import passes as backward_passes
 from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
@@ -93,6 +94,28 @@ class BackwardReducingOptimizer(DistributedOptimizer):
 
     def _on_new_parameters(self) -> None:
         self._statistics.search_again()
+
+    def _reinitialize(self, named: Iterable[tuple[str, torch.Tensor]], **options: Any) -> None:
+        """Repeats the constructor, and keeps the residuals, the strategy's state and the weight.
+
+        The object stays the same, because schedulers and elastic states may refer to it.
+        """
+        self._reducer.undo_discarded_reductions()
+        reducer, strategy, attributes = self._reducer, self._strategy, dict(self._attributes)
+        residuals, strategy_state = reducer.feedback.state_dict(), strategy.state_dict()
+        try:
+            BackwardReducingOptimizer.__init__(self, self._inner, named, **options)
+        except UsageError:
+            self._attributes.update(attributes)
+            raise
+        rounds.unregister(self)
+        reducer.release()
+        if self._settings.compression not in (None, Compression.none):
+            self._reducer.feedback.load_state_dict(residuals)
+        if strategy_state and type(strategy) is type(self._strategy):
+            self._strategy.load_state_dict(strategy_state)
+        if reducer.weight is not None:
+            self.set_weight(reducer.weight)
 
     # --- the backward pass -----------------------------------------------------------------------
 

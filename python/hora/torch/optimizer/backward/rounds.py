@@ -196,6 +196,13 @@ def register(member: Member) -> int:
     return number
 
 
+def unregister(member: Member) -> None:
+    """Removes an optimizer whose number or process set changes."""
+    for rounds in _rounds.values():
+        for number in [number for number, each in rounds.members.items() if each is member]:
+            del rounds.members[number]
+
+
 def reduce_after_pass(due: list[Member]) -> None:
     """Reduces these optimizers, and those that only earlier passes of the step have reached."""
     for set_id in sorted({member._set_id for member in due}):

@@ -144,6 +144,8 @@ class ErrorFeedback:
         """Returns this rank's residuals; empty without compression."""
         if self._replacement is not None:
             return self._replacement
+        if self._loaded:  # the engine gets these residuals in the first step
+            return self._loaded
         if self._scale is not None and _core.is_initialized():
             self._scale.update()
         residuals: dict[str, list[torch.Tensor]] = {}

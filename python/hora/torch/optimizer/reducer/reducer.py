@@ -260,12 +260,16 @@ class GradientReducer:
     def close(self) -> str:
         """Removes the hooks, and returns the prefix of the operation names for a successor."""
         self.assign_names()
-        self._reductions.discard_copies()  # the successor reuses their names
+        self.release()
+        return self.prefix
+
+    def release(self) -> None:
+        """Removes the hooks. Unlike ``close``, it takes no number from the ranks' sequence."""
+        self._reductions.discard_copies()  # a successor may reuse their names
         self.feedback.store.separate(self.names)
         self._tracked.close()
         if self._step_guard is not None:
             self._step_guard.close()
-        return self.prefix
 
     # --- settings --------------------------------------------------------------------------------
 
