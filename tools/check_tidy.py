@@ -58,6 +58,7 @@ INSPECTING_FILES = {
     "torch_patches/callers.py": "unit/distributed/test_callers.py",
     "torch/elastic/state/loader_passes.py": "unit/distributed/test_callers.py",
     "torch/elastic/state/unfinished_passes.py": "unit/distributed/test_callers.py",
+    "torch/operations/loss_scales.py": "parallel/optimizer/test_wrap_optimizer.py",
     "torch/optimizer/reducer/usage_errors.py": "unit/distributed/test_callers.py",
     # These depend on Python or on the script, and match no name in PyTorch's frames.
     "_internal/script_warnings.py": "unit/package/test_script_warnings.py",

@@ -48,3 +48,25 @@ def test_step_averages_running_statistics_of_every_device_and_dtype(hvd):
     for layer in layers:
         assert layer.running_mean.tolist() == [(hvd.size() - 1) / 2] * 3
         assert layer.running_var.tolist() == [1] * 3
+
+
+@pytest.mark.ranks(2)
+def test_constant_loss_and_overflow_before_join_keep_the_gradient_of_one_process(hvd):
+    model = torch.nn.Linear(1, 1, bias=False, device="cuda")
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+    scaler = torch.amp.GradScaler("cuda", init_scale=8.0)
+
+    def step(value):
+        optimizer.zero_grad()
+        x = torch.full((1,), value, device="cuda", requires_grad=True)
+        scaler.scale((model(x) if value else x).sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        return model.weight.grad.item()
+
+    assert step(float(hvd.rank() == 0)) == pytest.approx(1 / hvd.size())
+    if hvd.rank() == 0:
+        step(torch.inf)
+    hvd.broadcast_parameters(model, hvd.join())
+    assert step(float(hvd.rank())) == pytest.approx((hvd.size() - 1) / 2)
+    assert scaler.get_scale() == 4

@@ -36,7 +36,8 @@ BACKWARD_PASS_REMEDY = (
     "With wrap_optimizer, all ranks must make the same backward passes. Put a pass that only some "
     "ranks make inside optimizer.no_sync(). A rank without data calls set_weight(0) or "
     "hvd.join(). To skip a step with a NaN loss, call backward() on all ranks, and then decide by "
-    "the gradient norm, which is the same on all of them."
+    "the gradient norm, which is the same on all of them. If a loss may be a constant, call "
+    "optimizer.synchronize() on all ranks after backward()."
 )
 LOADER_PASS_REMEDY = (
     "All ranks must start each pass of a wrapped loader, even for next(iter(loader)), and leave it "

@@ -19,6 +19,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.objects import allgather_object, broadcast_object, broadcast_plain
 from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.optimizer import BackwardReducingOptimizer
+from hora.torch.optimizer.backward.plain_steps import watch_steps
 from hora.torch.optimizer.backward.running_statistics import RunningStatistics
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import default_names, distinct_parameters
@@ -48,6 +49,8 @@ def wrap_optimizer(
 
     All ranks must make the same backward passes, outside ``no_sync()`` and from one thread at a
     time. A pass that raises counts too. A rank without data uses ``set_weight(0)`` or ``join()``.
+    A rank whose pass reaches no parameter, as with a constant loss, contributes zeros. It gets the
+    average only in ``step()`` or ``synchronize()``, for which the other ranks' passes wait.
 
     The call is collective. It copies the parameters, the buffers and the optimizer's state from the
     first rank of the process set. A lazy module is copied in its first forward pass, which all
@@ -87,6 +90,7 @@ def wrap_optimizer(
     held = set(distinct_parameters(optimizer))
     wrapped._extra.other_parameters = {name: p for name, p in named.items() if p not in held}
     rounds.register(wrapped)
+    watch_steps(model, wrapped)
     tensors = named | dict(model.named_buffers())
     stages.run_if_together(partial(_broadcast_state, optimizer, tensors, process_set), process_set)
     for path, module in model.named_modules():

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from hora import _core
 from hora.core.ops import Join
 from hora.process_sets import ProcessSet, global_process_set
+from hora.torch.operations.loss_scales import broadcast_loss_scales
 
 __all__ = ["barrier", "join"]
 
@@ -29,7 +30,8 @@ def join(device: int = -1, process_set: ProcessSet = global_process_set) -> int:
     Meanwhile the other ranks' allreduces continue without this rank. It contributes nothing to a
     sum, and an average divides by the number of remaining ranks (or by the size of the set with
     ``HORA_JOIN_DIVIDES_BY_SIZE=1``, as in Horovod). Other operations on the set raise an error that
-    names the joined ranks. Afterward, the numbering of unnamed operations restarts.
+    names the joined ranks. Afterward, the numbering of unnamed operations restarts, and the
+    ``GradScaler`` of a distributed optimizer has the loss scale of the rank that joined last.
 
     Args:
         device: Ignored; accepted for compatibility with Horovod.
@@ -48,4 +50,5 @@ def join(device: int = -1, process_set: ProcessSet = global_process_set) -> int:
     last_rank = call.wait()
     for after in after_join_hooks:
         after(set_id)
+    broadcast_loss_scales(last_rank, process_set, set_id)
     return last_rank

@@ -33,6 +33,7 @@ from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import codec_named, fastest_codec
 from hora.torch.operations.barriers import before_join_hooks
 from hora.torch.operations.default_codec import default_codec, report_compression
+from hora.torch.operations.loss_scales import record_scaler
 from hora.torch.operations.residual_guard import guard_for
 from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.adasum import Adasum
@@ -161,6 +162,7 @@ class DistributedOptimizer(WrappedOptimizer):
     """
 
     _public_call = "DistributedOptimizer"  # what the script has called, for messages
+    _expects_skip_synchronize = True  # as Horovod does, for a step() after synchronize()
     _settings: OptimizerSettings
     _strategy_spec: Strategy  # as passed by the caller; never attached
     _strategy: Strategy  # the attached copy
@@ -407,6 +409,7 @@ class DistributedOptimizer(WrappedOptimizer):
             return
         if reducer.feedback.find_scaler():
             self._finish_reduction(Place.SCALER)
+            record_scaler(self._set_id, reducer.prefix, reducer.feedback.scaler)
         elif method and reducer.pending and not re.search("(^|_)lrs?($|_)|learning_rate", method):
             self._reduce_for_reader()  # the method need not use param_groups
         elif not self._flags.is_guarded and reducer.has_local_gradients():
@@ -729,7 +732,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def _reduce_for_step(self, *, for_step: bool) -> None:
         already_reduced = self._reducer.phase is Phase.SYNCHRONIZED
         self._finish_reduction(Place.STEP, for_step=for_step)
-        if already_reduced and self._flags.step_reduces:
+        if already_reduced and self._flags.step_reduces and self._expects_skip_synchronize:
             warn(
                 "optimizer.step() called without optimizer.skip_synchronize() context after "
                 "optimizer.synchronize(): the gradients are used as they are. To silence this "

@@ -252,6 +252,113 @@ def rank_without_data(run):
             optimizer.step()
 
 
+def constant_loss():
+    return torch.zeros((), requires_grad=True) / 2
+
+
+def loss_unless(run, step, empty_rank, forward=None, empty_loss=constant_loss):
+    """Returns the loss of a batch in which ``empty_rank`` has no targets."""
+    forward = forward or (lambda x, _: run.model(x))
+    return run.loss(step, lambda x, rank: empty_loss() if rank == empty_rank else forward(x, rank))
+
+
+def constant_losses(run):
+    """Each rank in turn has one, in the first, the last or every pass of a step."""
+    optimizer = run.optimizer(run.model[1:])
+    steps = [[True], [True, False], [False, True], [True, True], [False, True, False]]
+    for step, are_constant in enumerate(steps * 2):
+        (run.model if step % 3 else optimizer).zero_grad(set_to_none=step < len(steps))
+        run.model[0].zero_grad()
+        empty_rank = step % run.hvd.size()
+        for index, is_constant in enumerate(are_constant):
+            loss_unless(run, step + index, empty_rank if is_constant else -1).backward()
+        nn.utils.clip_grad_norm_(run.model.parameters(), 0.1)
+        optimizer.step()
+        run.seen.append(gradients(run.model))
+
+
+def constant_loss_in_declared_accumulation(run):
+    optimizer = run.optimizer(backward_passes_per_step=2)
+    for step in range(4):
+        optimizer.zero_grad()
+        for index in range(2):
+            loss_unless(run, step + index, 1 if index == step % 2 else -1).backward()
+        parameters = run.model.parameters() if step < 2 else optimizer.param_groups[0]["params"]
+        for parameter in parameters:
+            parameter.grad.data.mul_(0.5)
+        optimizer.step()
+
+
+def constant_loss_with_several_optimizers(run):
+    optimizers = [run.optimizer(layer) for layer in run.model]
+    for step in range(3):
+        run.model.zero_grad()
+        for index, layer in enumerate(run.model[:2]):
+            empty_rank = -1 if index == step else 1
+            loss_unless(run, step, empty_rank, lambda x, _, layer=layer: layer(x)).backward()
+        nn.utils.clip_grad_norm_(run.model.parameters(), 0.1)
+        for optimizer in optimizers:
+            optimizer.step()
+
+
+def constant_loss_in_closure(run):
+    def evaluate():
+        optimizer.zero_grad()
+        (loss := loss_unless(run, 0, 1)).backward()
+        return loss
+
+    optimizer = run.optimizer()
+    run.seen += [optimizer.step(evaluate).item() for _ in range(2)]
+
+
+def constant_loss_with_scaler(run):
+    optimizer = run.optimizer()
+    scaler = torch.amp.GradScaler(torch.get_default_device().type, init_scale=4.0)
+    for step in range(3):
+        optimizer.zero_grad()
+        scaler.scale(loss_unless(run, step, 1) * (torch.inf if step == 1 else 1)).backward()
+        scaler.unscale_(optimizer)
+        run.clip() if step != 1 else None
+        scaler.step(optimizer)
+        scaler.update()
+    run.seen.append(scaler.get_scale())
+
+
+def pass_reaches_only_the_input(run):
+    def empty_loss():
+        return torch.zeros(3, requires_grad=True)
+
+    optimizer = run.optimizer()
+    for step in range(2):
+        optimizer.zero_grad()
+        loss_unless(run, step, 1, empty_loss=empty_loss).backward()
+        optimizer.synchronize() if run.is_distributed else None
+        run.clip()
+        optimizer.step()
+
+
+def unrelated_passes(run):
+    """The barriers would deadlock with a pass that waits for the other ranks."""
+
+    def interrupt(ranks):
+        if run.hvd.rank() in ranks:
+            constant_loss().backward()
+            unrelated(batch(0)).sum().backward()
+        run.hvd.barrier()
+
+    optimizers = [run.optimizer(run.model[0]), run.optimizer(run.model[1:])]
+    unrelated = make_model()
+    for step, ranks in enumerate([[0], [1], range(run.hvd.size())]):
+        run.model.zero_grad()
+        for index in range(2):
+            interrupt(ranks)
+            run.loss(step + index).backward()
+        interrupt(ranks)
+        run.clip()
+        for optimizer in optimizers:
+            optimizer.step()
+
+
 def rank_joins(run):
     optimizer = run.optimizer()
     ranks = run.ranks
@@ -287,6 +394,13 @@ LOOPS = [
     direct_call_of_the_engine,
     unrelated_pass_on_another_thread,
     rank_without_data,
+    constant_losses,
+    constant_loss_in_declared_accumulation,
+    constant_loss_with_several_optimizers,
+    constant_loss_in_closure,
+    constant_loss_with_scaler,
+    pass_reaches_only_the_input,
+    unrelated_passes,
     rank_joins,
 ]
 
@@ -300,7 +414,14 @@ def test_loop_equals_one_process(hvd, loop, overlap):
 
 @CPU
 @pytest.mark.parametrize(
-    "loop", [unused_layers, shared_block_with_reentrant_checkpoints, pass_raises, rank_without_data]
+    "loop",
+    [
+        unused_layers,
+        shared_block_with_reentrant_checkpoints,
+        pass_raises,
+        rank_without_data,
+        constant_losses,
+    ],
 )
 def test_options_keep_the_result(hvd, loop, overlap):
     compare(hvd, loop, overlap=overlap, algorithm=hvd.ShardedUpdate())
@@ -417,6 +538,28 @@ def test_pass_on_one_rank_raises_on_all(hvd, overlap, others):
 
 
 @SEVERAL
+@pytest.mark.parametrize("case", ["too few", "earlier step", "no_sync", "clipped"])
+def test_empty_pass_that_cannot_replace_a_missing_one_raises_on_all(hvd, case):
+    run = Run(hvd, {})
+    optimizer = run.optimizer()
+    if hvd.rank() != 0:
+        with optimizer.no_sync() if case == "no_sync" else nullcontext():
+            torch.ones(2, requires_grad=True).sum().backward()
+    if case == "earlier step":
+        run.train(optimizer)
+    further = 2 if case == "too few" else 1
+
+    def take_step():
+        for index in range(1 + further * (hvd.rank() == 0)):
+            run.loss(index).backward()
+        run.clip() if case == "clipped" else None
+        optimizer.step()
+
+    with pytest.raises(hvd.UsageError, match="more backward passes on rank 0 than"):
+        take_step()
+
+
+@SEVERAL
 def test_pass_that_only_one_rank_discards_raises_on_all(hvd, overlap):
     run = Run(hvd, {"overlap": overlap})
     optimizer = run.optimizer()
@@ -463,6 +606,143 @@ def test_clipping_an_incomplete_accumulation_warns(hvd):
     expected = r"^wrap_optimizer: .* fewer passes than .* call optimizer.synchronize\(\) first$"
     with pytest.warns(RuntimeWarning, match=expected):
         run.train(run.optimizer(backward_passes_per_step=2))
+
+
+def assign_gradients(run, step):
+    parameters = list(run.model.parameters())
+    for parameter, gradient in zip(
+        parameters, torch.autograd.grad(run.loss(step), parameters), strict=True
+    ):
+        parameter.grad = gradient
+
+
+@SEVERAL
+@pytest.mark.torch_version
+@pytest.mark.parametrize("follows_pass", [False, True])
+@pytest.mark.parametrize("clip", [nn.utils.clip_grad_norm_, nn.utils.clip_grad_value_])
+def test_clipping_assigned_gradients_warns(hvd, clip, follows_pass):
+    run = Run(hvd, {})
+    optimizer = run.optimizer()
+    if follows_pass:
+        run.loss(0).backward()
+    assign_gradients(run, 1)
+    clip(run.model.parameters(), 1e-3)
+    with pytest.warns(RuntimeWarning, match=r"had assigned .* optimizer.synchronize\(\) first$"):
+        optimizer.step()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("case", ["synchronize", "own average", "no effect", "discarded"])
+def test_correct_use_of_assigned_gradients_does_not_warn(hvd, case):
+    def loop(run):
+        optimizer = run.optimizer()
+        for step in range(2):
+            assign_gradients(run, step)
+            for parameter in run.model.parameters():
+                parameter.grad.mul_(2)
+                if run.is_distributed and case == "own average":
+                    hvd.allreduce_(parameter.grad)
+            if run.is_distributed and case == "synchronize":
+                optimizer.synchronize()
+            nn.utils.clip_grad_norm_(run.model.parameters(), 1e9 if case == "no effect" else 0.1)
+            if case == "discarded":
+                run.model.zero_grad()
+                run.loss(step).backward()
+            optimizer.step()
+
+    compare(hvd, loop)
+
+
+@CPU
+@pytest.mark.torch_version
+def test_clipping_compiles_without_a_graph_break(hvd):
+    run = Run(hvd, {})
+    run.train(run.optimizer())
+    clip = torch.compile(nn.utils.clip_grad_norm_, backend="eager", fullgraph=True)
+    clip(list(run.model.parameters()), 0.01)
+    assert_close(nn.utils.get_total_norm(gradients(run.model)).item(), 0.01, atol=1e-5, rtol=0)
+
+
+@SEVERAL
+@pytest.mark.torch_version
+@pytest.mark.parametrize("case", ["freed", "freed later", "frozen"])
+def test_plain_optimizer_of_a_formerly_wrapped_model_warns_once(hvd, case):
+    run = Run(hvd, {})
+    plain = sgd(run.model[:2])
+    wrapped = run.optimizer(run.model[2])
+    run.train(wrapped)
+    if case == "freed later":
+        run.train(plain)  # the wrapper still averages the gradients
+    if case == "frozen":
+        run.model[2].requires_grad_(False)
+    else:
+        del wrapped
+    with pytest.warns(RuntimeWarning, match=r"this SGD is not wrapped.*= hvd.wrap_opt") as caught:
+        run.train(plain)
+    assert len(caught) == 1
+
+
+def test_other_optimizers_after_a_wrapped_one_do_not_warn(hvd):
+    run = Run(hvd, {})
+    run.train(run.optimizer())
+    run.train(run.optimizer())
+    optimizer = hvd.DistributedOptimizer(sgd(run.model))
+    run.loss(0).backward()
+    optimizer.step()
+    run.model = copy.deepcopy(run.model)
+    run.train(sgd(run.model))
+
+
+@SEVERAL
+@pytest.mark.torch_version
+@pytest.mark.parametrize("first_steps", [0, 1], ids=["no data", "less data"])
+@pytest.mark.parametrize("call", ["wrap_optimizer", "DistributedOptimizer"])
+def test_ranks_continue_with_one_loss_scale_after_join(hvd, call, first_steps):
+    gc.collect()  # a rank without data looks for its only unused scaler
+
+    def loop(run):
+        def train(steps):
+            for step in steps:
+                optimizer.zero_grad()
+                scaler.scale(run.loss(step) * (torch.inf if step == 1 else 1)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+
+        if run.is_distributed and call == "DistributedOptimizer":
+            hvd.broadcast_parameters(run.model, 0)
+            optimizer = hvd.DistributedOptimizer(sgd(run.model), run.model.named_parameters())
+        else:
+            optimizer = run.optimizer()
+        scaler = torch.amp.GradScaler(torch.get_default_device().type, growth_interval=3)
+        ranks = run.ranks
+        train(range(first_steps))
+        if 1 in ranks:
+            run.ranks = [1]
+            train([1, 2, 3])
+        if run.is_distributed:
+            last = hvd.join()
+            hvd.broadcast_parameters(run.model, last)
+            hvd.broadcast_optimizer_state(optimizer, last)
+        run.ranks = ranks
+        for step in (4, 5):
+            train([step])
+            run.seen.append([scaler.state_dict(), gradients(run.model)])
+
+    compare(hvd, loop)
+
+
+@SEVERAL
+def test_rank_that_cannot_match_its_scalers_after_join_warns(hvd):
+    run = Run(hvd, {})
+    optimizer = run.optimizer()
+    scaler, _other = (torch.amp.GradScaler(torch.get_default_device().type) for _ in range(2))
+    if hvd.rank() == 0:
+        scaler.scale(run.loss(0) * torch.inf).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    expected = pytest.warns(RuntimeWarning, match=r"scaler\.load_state_dict")
+    with nullcontext() if hvd.rank() == 0 else expected:
+        hvd.join()
 
 
 @CPU

@@ -155,6 +155,6 @@ def check(seed):
 
 def check_seeds(count):
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "optimizer.step.. called without|.*changed after")
+        warnings.filterwarnings("ignore", ".*changed after")
         for seed in range(training_loops.FIRST, training_loops.FIRST + count):
             check(seed)

@@ -62,11 +62,11 @@ class ExtraGradients:
         """Averages the gradients that any rank has. Collective; follows the reducer's reduction."""
         additions, self._additions = self._additions, {}
         held = dict(zip(reducer.names, reducer.parameters, strict=True))
-        for parameter, mean in _average(held, additions, reducer, process_set, "repeated"):
+        for parameter, mean in average_gradients(held, additions, reducer, process_set, "repeated"):
             if parameter.grad is not None:
                 parameter.grad.data.add_(mean)  # a new version would look like the script's change
         others = self.without_optimizer()
-        for parameter, mean in _average(
+        for parameter, mean in average_gradients(
             self.other_parameters, others, reducer, process_set, "other"
         ):
             parameter.grad = mean
@@ -86,12 +86,14 @@ class ExtraGradients:
             parameter.grad = None
 
 
-def _average(
+def average_gradients(
     parameters: dict[str, torch.Tensor],
     gradients: dict[torch.Tensor, torch.Tensor],
     reducer: GradientReducer,
     process_set: ProcessSet,
     kind: str,
+    *,
+    weight: float | None = None,
 ) -> list[tuple[torch.Tensor, torch.Tensor]]:
     """Returns each parameter for which any rank has a gradient, with the average. Collective."""
     if not parameters:
@@ -111,7 +113,7 @@ def _average(
         operands = {name: placeholder() for name in used}
     named = ((f"{prefix}.{name}", operand) for name, operand in operands.items())
     try:
-        reducer.start_combining(named, exact=True)()
+        reducer.start_combining(named, weight, exact=True)()
     except MismatchError:
         reducer.shortage.raise_if_on_any_rank(reducer.prefix, has_mismatch=True)
         raise

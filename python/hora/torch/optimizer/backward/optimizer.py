@@ -17,6 +17,7 @@ from hora.errors import UsageError
 from hora.torch.compression import Compression
 from hora.torch.optimizer.backward import passes as backward_passes
 from hora.torch.optimizer.backward import rounds
+from hora.torch.optimizer.backward.empty_passes import EmptyPasses
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
 from hora.torch.optimizer.backward.running_statistics import RunningStatistics
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
@@ -51,9 +52,11 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     """
 
     _public_call = "wrap_optimizer"
+    _expects_skip_synchronize = False
     _progress: _Progress
     _extra: ExtraGradients
     _statistics: RunningStatistics
+    _empty: EmptyPasses
     _has_missed_pass: bool  # this rank had no data, and got the last result only in step()
     _first_step_check: Callable[[], None] | None
 
@@ -62,6 +65,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         self._progress = _Progress()
         self._extra = ExtraGradients()
         self._statistics = RunningStatistics([])
+        self._empty = EmptyPasses()
         self._has_missed_pass = False
         self._first_step_check = None
 
@@ -160,6 +164,12 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         self._extra.end_pass()
         return progress.reduces
 
+    def _on_empty_pass(self, has_constant_loss: bool) -> None:
+        if self._progress.is_local or not self._is_member or self._reducer.is_suspended:
+            return
+        self._empty.count += 1
+        self._empty.follows_constant |= has_constant_loss
+
     # --- the reduction ---------------------------------------------------------------------------
 
     def _has_earlier_passes(self, most_per_step: int) -> bool:
@@ -223,6 +233,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     def zero_grad(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the wrapped optimizer's ``zero_grad``, and restarts the count of passes."""
         result = super().zero_grad(*args, **kwargs)
+        self._empty.clear()
         self._progress.count = 0
         self._progress.is_weight_late = False
         self._reducer.feedback.restore_residuals()
@@ -268,6 +279,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
     def _discard_step(self) -> None:
         super()._discard_step()
         self._extra.discard()
+        self._empty.clear()
         self._progress.count = 0
         self._progress.is_weight_late = self._has_missed_pass = False
 

@@ -6,13 +6,14 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
 import torch
 
 from hora.errors import HoraError
+from hora.torch.optimizer.backward.empty_passes import is_constant
 from hora.torch.optimizer.backward.rounds import Member, reduce_after_pass
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch_patches.backward_calls import patch_backward
@@ -32,6 +33,9 @@ class Observer(Member, Protocol):
 
     def _after_pass(self) -> bool:
         """Returns whether the pass needs a reduction. Must not communicate."""
+
+    def _on_empty_pass(self, has_constant_loss: bool) -> None:
+        """Records a pass that has reached no optimizer of the process set. Must not communicate."""
 
 
 class _Pass:
@@ -78,12 +82,13 @@ def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     if thread in _running or (_running and is_in_backward()):
         _begin_nested([_running[thread]] if thread in _running else list(_running.values()))
         return engine(*args, **kwargs)
-    _prepare_observers(thread)
+    observers = _prepare_observers(thread)
     current = _running[thread] = _Pass()
     try:
         result = engine(*args, **kwargs)
     except Exception as error:
         _end_after_error(current.reached, error)
+        _track_empty_passes(observers, current.reached, ())
         raise
     except BaseException:  # the process is exiting, and must not wait for other ranks
         for observer in current.reached:
@@ -92,13 +97,29 @@ def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     finally:
         del _running[thread]
     _end(current.reached)
+    _track_empty_passes(observers, current.reached, args[0] if args else ())
     return result
 
 
-def _prepare_observers(thread: int) -> None:
+def _prepare_observers(thread: int) -> list[Observer]:
+    observers = []
     for reference in _observers.keyrefs():  # a copy, because another thread may add an observer
         if (observer := reference()) is not None and _observers[observer] == thread:
             observer._before_pass()
+            observers.append(observer)
+    return observers
+
+
+def _track_empty_passes(
+    observers: list[Observer], reached: list[Observer], losses: Sequence[Any]
+) -> None:
+    process_sets = {observer._set_id for observer in reached}
+    has_constant_loss = not reached and is_constant(losses)
+    for observer in observers:
+        if observer._set_id not in process_sets:
+            observer._on_empty_pass(has_constant_loss)
+        if observer._empty.follows_constant:
+            observer._empty.copy_gradients(observer._reducer, observer._extra)
 
 
 def _begin_nested(candidates: list[_Pass]) -> None:

@@ -21,6 +21,7 @@ from hora.errors import HoraError, MismatchError, UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.barriers import after_join_hooks
 from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.backward.empty_passes import EmptyPasses, update_late_ranks
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
 from hora.torch.optimizer.backward.running_statistics import MISMATCH_REMEDY, RunningStatistics
 from hora.torch.optimizer.reducer.memory_shortage import SharedOutOfMemoryError
@@ -38,6 +39,7 @@ class Member(Protocol):
     _reducer: GradientReducer
     _extra: ExtraGradients
     _statistics: RunningStatistics
+    _empty: EmptyPasses
     _set_id: int
     _has_missed_pass: bool
 
@@ -66,6 +68,7 @@ class _Flag:
     HAS_EXTRA = 1 << 2  # it has ExtraGradients
     HAS_SEVERAL = 1 << 3  # it has several optimizers
     DIFFERENT = 1 << 4  # only in a result: the ranks propose different optimizers
+    MAY_BE_LATE = 1 << 5  # replaces PAST_PASSES if the rank has EmptyPasses
     BEFORE_STEP = 1 << 8  # the rank is not yet in a call that averages the running statistics
     HAS_STATISTICS = 1 << 9  # it is, and has started their exchange
     LACKS_STATISTICS = 1 << 10  # it is, and has none
@@ -92,6 +95,8 @@ class _Rounds:
     def __init__(self) -> None:
         self.members: weakref.WeakValueDictionary[int, Member] = weakref.WeakValueDictionary()
         self.single_in: int | None = None  # the group whose ranks all have only one optimizer
+        self.had_late_rank = False  # in the last round, an empty pass has replaced a rank's pass
+        self._missed_pass = False  # only other ranks have made a pass for the last round
 
     def run(self, proposed: list[Member], place: Place | None, for_step: bool) -> bool:
         """Runs a round; ``place`` is None after a pass. Returns whether any rank has ended one."""
@@ -113,36 +118,77 @@ class _Rounds:
                     selected = self._select(
                         numbers if place is None else [], required, caller.process_set
                     )
+            if own & _Flag.MAY_BE_LATE or self.had_late_rank:
+                self._prepare_late_ranks(selected, caller, own, vote)
             error = _reduce_each(selected, caller, place or Place.READ, for_step)
             combined = vote.wait()
             self.single_in = None if combined & _Flag.HAS_SEVERAL else reset_count()
-            for member in selected if combined & _Flag.HAS_EXTRA else ():
+            has_pass = bool(combined & _Flag.IN_PASS)
+            for member in selected if has_pass and combined & _Flag.HAS_EXTRA else ():
                 member._extra.reduce(member._reducer, member.process_set)
             _finish_statistics(caller, own, combined)
         except SharedOutOfMemoryError as failure:
             vote.wait()
             raise _after_shortage(selected, failure) from None
         except HoraError as failure:
+            self.had_late_rank = False
             if not isinstance(failure, UsageError):  # the reductions in flight have failed too
                 for member in proposed:
                     member._reducer.discard()
             raise
-        has_pass = bool(combined & _Flag.IN_PASS)
         if has_pass and combined & _Flag.PAST_PASSES:
             raise _unmatched_pass_error(own, caller.process_set)
         if error is not None:
             raise error
-        for member in selected:
-            member._has_missed_pass = place is not None and has_pass
+        self._record(selected, caller, own, combined)
         return has_pass
 
     def _flags(self, proposed: list[Member], place: Place | None) -> int:
         flags = _Flag.HAS_SEVERAL if len(self.members) > 1 else 0
-        if place is not None:
-            return flags if proposed[0]._reducer.weight == 0 else flags | _Flag.PAST_PASSES
+        caller = proposed[0]
+        if place is not None and caller._reducer.weight == 0:
+            return flags
+        if place is not None and not self._may_be_late(caller):
+            return flags | _Flag.PAST_PASSES
         if any(member._extra.are_present() for member in proposed):
             flags |= _Flag.HAS_EXTRA
-        return flags | _Flag.IN_PASS
+        return flags | (_Flag.IN_PASS if place is None else _Flag.MAY_BE_LATE)
+
+    def _may_be_late(self, caller: Member) -> bool:
+        members = self.members.values()
+        return caller._empty.count > 0 and all(x._empty.has_results(x._reducer) for x in members)
+
+    def _prepare_late_ranks(
+        self, selected: list[Member], caller: Member, own: int, vote: _Vote
+    ) -> None:
+        """Gives a late rank the gradients that it needs in this round. Collective after one."""
+        with_copies = [member for member in selected if member._empty.follows_constant]
+        follows_late_round, self.had_late_rank = self.had_late_rank, False
+        if not (follows_late_round or with_copies):
+            return  # the optimizer's own vote need not wait for this one
+        with caller._waiting():
+            has_pass = vote.wait() & _Flag.IN_PASS
+        if has_pass and own & _Flag.MAY_BE_LATE:
+            for member in with_copies:
+                member._empty.before_late_round(member._reducer)
+        elif follows_late_round and not has_pass:
+            # Clipping by the norm of all gradients also changes those of the other optimizers.
+            reduced = [n for n, each in self.members.items() if each._reducer.is_reduced]
+            for each in self._select([register(caller), *reduced], [], caller.process_set):
+                update_late_ranks(
+                    each._reducer, each._extra, each.process_set, is_late=self._missed_pass
+                )
+
+    def _record(self, selected: list[Member], caller: Member, own: int, combined: int) -> None:
+        """Records which ranks have taken part in a round without a pass."""
+        has_pass = bool(combined & _Flag.IN_PASS)
+        self.had_late_rank = has_pass and bool(combined & _Flag.MAY_BE_LATE)
+        self._missed_pass = has_pass and not own & _Flag.IN_PASS
+        is_late = has_pass and bool(own & _Flag.MAY_BE_LATE)
+        for member in selected:
+            member._has_missed_pass = self._missed_pass and not is_late
+        for member in {caller, *selected} if is_late else ():
+            member._empty.count = max(member._empty.count - 1, 0)
 
     def _with_earlier_passes(self, due: list[Member]) -> list[int]:
         passes = max(member.backward_passes_per_step for member in due)
@@ -215,7 +261,9 @@ def reduce_in_call(member: Member, place: Place, for_step: bool) -> None:
     rounds = _rounds_of(member._set_id)
     member._statistics.begin_call()
     while rounds.run([member], place, for_step) or not member._reducer.arrived:
-        pass
+        if place is Place.READ and rounds.had_late_rank and member._reducer.weight != 0:
+            return  # the other ranks have reduced gradients, so their reads do not vote
+    member._empty.clear()
 
 
 def _rounds_of(set_id: int) -> _Rounds:
@@ -295,6 +343,7 @@ def _after_join(set_id: int) -> None:
     _rounds_of(set_id).single_in = None  # this rank may have missed the round that changed it
     for member in _rounds_of(set_id).members.values():
         member._statistics.forget()  # the join has completed it
+    _rounds_of(set_id).had_late_rank = False
 
 
 after_join_hooks.append(_after_join)

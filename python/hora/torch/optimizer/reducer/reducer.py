@@ -16,6 +16,7 @@ from hora.torch.operations import race_check
 from hora.torch.optimizer.reducer.access_watch import AccessWatch
 from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
+from hora.torch.optimizer.reducer.clip_watch import Clipping, ClipWatch
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.gradient_memory import are_all_cleared
@@ -158,6 +159,9 @@ class GradientReducer:
         self.arrived = True
         self._warnings = UsageWarnings(self._tracked, encoding.is_average)
         self._reads = AccessWatch()
+        self._clips = ClipWatch(self._tracked, self._step)
+        if active and settings.ends_with_pass:
+            self._clips.start()
         self._step_guard: StepGuard | None = None
 
     # --- parameters ------------------------------------------------------------------------------
@@ -445,6 +449,7 @@ class GradientReducer:
     def after_zero_grad(self) -> None:
         """Records that the optimizer has cleared the gradients."""
         self._results.on_zero_grad()
+        self._clips.forget()
         self._step.advance(Event.ZERO_GRAD)
         self._warnings.forget_result()
         if self._step.phase is Phase.ZEROED:
@@ -581,10 +586,14 @@ class GradientReducer:
         """
         is_due = self._step.is_due(is_synchronized)
         is_average = self._encoding.is_average
+        clipping = self._clips.take()
         if is_due:
-            self._vote_on_local_gradients(place, may_submit)
+            self._vote_on_local_gradients(place, may_submit, clipping)
         else:
             self._vote_on_reduced_gradients(place, reads_all=False)
+        if clipping is not None and clipping.has_effect and self._vote.checksums_differ:
+            self._clips.stop()
+            self._warnings.on_assigned_gradients_clipped()
         decision = decide(self._vote, is_average)
         is_stale = self._vote.is_stale  # a rank in join() takes part only in the first vote
         if decision is Decision.COMPARE_ALL:
@@ -605,11 +614,15 @@ class GradientReducer:
             self._overlap.count_success()
         return decision, disputed
 
-    def _vote_on_local_gradients(self, place: Place, may_submit: bool) -> None:
+    def _vote_on_local_gradients(
+        self, place: Place, may_submit: bool, clipping: Clipping | None
+    ) -> None:
         tracked = self._tracked
         sender = self._tracked.sender
         sender.flush()
         own = self._voter.on_local_gradients(place)
+        if clipping is not None:
+            own = own.with_checksum(clipping.checksum)
         # At the end of a backward pass, only autograd and hooks can have changed a gradient.
         if not (own.is_invalid or (tracked.settings.ends_with_pass and place is Place.READ)):
             self._warnings.before_reduction()
@@ -793,6 +806,17 @@ class GradientReducer:
     def mark_local(self) -> None:
         """Makes the next vote reduce the gradients, even if they are reduced already."""
         self._step.advance(Event.PASS)
+
+    def has_changed_gradients(self) -> bool:
+        """Returns whether a gradient that exists has changed since the last reduction."""
+        states = self._tracked.states
+        return any(states[i].parameter.grad is not None for i, _ in self._tracked.records.changes())
+
+    def accept_changes(self) -> None:
+        """Keeps the next vote from treating the present changes as those of the script."""
+        self._reductions.reset()
+        self._tracked.records.remember()
+        self._clips.forget()
 
     def undo_discarded_reductions(self) -> None:
         """Restores the residuals if the script has cleared reduced gradients without a step.
