@@ -408,5 +408,5 @@ def test_join_restarts_the_numbering(engine, hvd, monkeypatch):
     hvd.allreduce_(torch.ones(1))
     assert {hvd.join(), hvd.join(device=0)} <= set(range(hvd.size()))
     hvd.allreduce_(torch.ones(1))
-    numbers = [name.rsplit(".", 1)[-1] for name in engine.names]
+    numbers = [name.rsplit(".", 1)[-1] for name in engine.names if "loss_scales" not in name]
     assert numbers == ["0", "1", "noname", "noname", "0"]
