@@ -28,7 +28,7 @@ class EmptyPasses:
 
     Attributes:
         count: The number of rounds in which this rank may take part late.
-        follows_constant: One of the passes had a constant loss, and no late round has followed.
+        follows_constant: One of the passes had a constant loss, so the copies are current.
     """
 
     def __init__(self) -> None:
@@ -39,6 +39,10 @@ class EmptyPasses:
     def clear(self) -> None:
         """Forgets the passes."""
         self.count = 0
+        self.drop_copies()
+
+    def drop_copies(self) -> None:
+        """Frees the copies, and makes no new ones until the next constant loss."""
         self.follows_constant = False
         self._copies = []
 
@@ -59,8 +63,8 @@ class EmptyPasses:
 
     def before_late_round(self, reducer: GradientReducer) -> None:
         """Undoes the script's changes to the gradients since the last pass."""
-        copies, self._copies = self._copies, []
-        self.follows_constant = False
+        copies = self._copies
+        self.drop_copies()
         with torch.no_grad():
             for parameter, gradient, values in copies:
                 parameter.grad = gradient.copy_(values)

@@ -88,6 +88,8 @@ def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = engine(*args, **kwargs)
     except Exception as error:
         _end_after_error(current.reached, error)
+        for observer in observers:  # a new copy could exceed the memory
+            observer._empty.drop_copies()
         _track_empty_passes(observers, current.reached, ())
         raise
     except BaseException:  # the process is exiting, and must not wait for other ranks
