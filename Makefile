@@ -120,7 +120,7 @@ check: $(SETUP) ## Check layers, sizes and names
 	$(BIN)/python tools/check_layers.py
 	$(BIN)/python tools/check_tidy.py
 
-lint: $(SETUP) ## Check style and types: ruff, clang-format, codespell, mypy
+lint: $(SETUP) ## Check style and types: ruff, clang-format, codespell, mypy, pyright
 	tools/lint.sh
 
 format: $(SETUP) ## Format the sources

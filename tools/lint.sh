@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs ruff, clang-format, codespell and mypy. With --fix, formats the sources instead.
+# Runs ruff, clang-format, codespell, mypy and pyright. With --fix, formats the sources instead.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -23,5 +23,6 @@ else
   codespell
   mypy --no-error-summary
   mypy --no-error-summary tests/typing/consumer.py
+  python tests/typing/check_manual.py
   echo "lint: clean"
 fi

@@ -1,10 +1,11 @@
-"""The types that a training script may rely on. Checked by ``mypy --strict``, never run."""
+"""The types that a training script may rely on. Checked by mypy and pyright, never run."""
 
 from __future__ import annotations
 
 import hora
 import hora.torch as hvd
 import torch
+from torch.utils.data import DataLoader, Dataset
 from typing_extensions import assert_type
 
 
@@ -81,6 +82,31 @@ def training(model: torch.nn.Module, loss: torch.Tensor) -> None:
     mean_loss = hvd.DistributedLossReducer()
     mean_loss(loss)
     hvd.metric_average(0.5, "accuracy")
+
+
+def converted_script(dataset: Dataset[int]) -> None:
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(4))
+    model = hvd.convert_sync_batchnorm(model)
+    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer = hvd.wrap_optimizer(optimizer, model, average_running_stats=False)
+    loader = DataLoader(dataset)
+    loader = hvd.wrap_loader(loader, optimizer)
+    for batch in loader:
+        optimizer.set_weight(loader.part_size)
+        with optimizer.no_sync():
+            assert_type(loader.gather(torch.tensor(batch)), torch.Tensor)
+    assert_type(optimizer.backward_passes_per_step, int)
+    loader.load_state_dict(loader.state_dict())
+
+
+def new_variables(layers: torch.nn.Sequential, plain: torch.optim.SGD) -> None:
+    """A variable that a result has declared still accepts other values of its base class."""
+    model = hvd.convert_sync_batchnorm(layers)
+    model = torch.nn.DataParallel(model)
+    optimizer = hvd.wrap_optimizer(plain, model)
+    assert_type(optimizer, hvd.DistributedOptimizer)
+    optimizer = hvd.DistributedOptimizer(plain)
+    optimizer.synchronize()
 
 
 def objects() -> None:

@@ -13,6 +13,7 @@ from torch.compiler import is_dynamo_compiling
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
+from typing_extensions import TypeVar
 
 from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter
@@ -21,6 +22,11 @@ from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
+
+# Type checkers infer this from the variable that gets the result, which may be the model's own.
+# mypy does so only in a union. The type does not follow the argument, so that a new variable can
+# later hold any other module.
+Model = TypeVar("Model", bound=torch.nn.Module, default=torch.nn.Module)
 
 # Instances are numbered in the order of their first forward pass, which is the same on all ranks.
 _counter = SequenceCounter("SyncBatchNorm")
@@ -182,7 +188,7 @@ def _unpickled(kind: type) -> SyncBatchNorm:
 
 def convert_sync_batchnorm(
     module: torch.nn.Module, process_set: ProcessSet | None = None
-) -> torch.nn.Module:
+) -> Model | Any:
     """Replaces every ``BatchNorm*d`` in a model with ``SyncBatchNorm``.
 
     Parameters and buffers remain the same objects, so an existing optimizer stays valid. Hooks,

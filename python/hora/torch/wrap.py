@@ -96,7 +96,7 @@ def wrap_optimizer(
     for path, module in model.named_modules():
         if any(map(is_lazy, _own_tensors(module, path).values())):
             _BroadcastOnFirstUse(module, path, process_set)
-    if process_set.size() > 1 and any(isinstance(m, nn.SyncBatchNorm) for m in model.modules()):
+    if process_set.size() != 1 and any(isinstance(m, nn.SyncBatchNorm) for m in model.modules()):
         # The script may still convert or freeze the layers, or create the process group.
         wrapped._first_step_check = partial(warn_of_local_layers, model)
     wrapped._step_guard.require_use(wrapped._reducer.hooked_parameters)

@@ -11,7 +11,7 @@ import inspect
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache
-from typing import Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import torch
 
@@ -44,7 +44,15 @@ def signature_of(prototype: Callable[..., Any]) -> Callable[[_Function], _Functi
     return decorate
 
 
-class WrappedOptimizer(torch.optim.Optimizer):
+if TYPE_CHECKING:
+    # The base Any lets a script assign the proxy to the variable that held the wrapped optimizer.
+    class _Optimizer(torch.optim.Optimizer, Any): ...  # type: ignore[misc]
+
+else:
+    _Optimizer = torch.optim.Optimizer
+
+
+class WrappedOptimizer(_Optimizer):
     """Owns an optimizer and shares its ``state``, ``param_groups`` and ``defaults`` objects.
 
     Schedulers and checkpoints therefore work on either object. Attributes annotated in a subclass's
@@ -89,7 +97,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
     @property
     def _attributes(self) -> dict[str, Any]:
         """The proxy's own attributes."""
-        return super().__dict__
+        return super().__dict__  # type: ignore[no-any-return]
 
     def __reduce_ex__(self, _protocol: Any) -> tuple[Any, ...]:
         # The default implementation would pickle __class__ instead of the real type.
