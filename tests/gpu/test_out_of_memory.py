@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import weakref
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import torch
@@ -127,6 +127,24 @@ def test_all_ranks_discard_the_pass_and_train_on(hvd, memory, case, failing_step
             assert "have discarded the gradients of this step" in str(caught.value)
         assert all(parameter.grad is None for parameter in training.model.parameters())
     training.assert_equals(uninterrupted)
+
+
+def test_sparse_gradient_needs_no_memory(hvd, memory):
+    embedding = nn.Embedding(4 * WIDTH, WIDTH, sparse=True)
+    model = nn.Sequential(embedding, nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 1)).cuda()
+    optimizer = hvd.wrap_optimizer(
+        torch.optim.SGD(model.parameters(), lr=0.1), model, bucket_cap_mb=2 * LAYER_MB
+    )
+    for step in range(3):
+        optimizer.zero_grad()
+        hidden = model[:2](torch.tensor([hvd.rank()], device="cuda"))
+        if step == 1 and hvd.rank() == 0:
+            hidden.register_hook(memory.fill)
+        with pytest.raises(torch.OutOfMemoryError) if step == 1 else nullcontext():
+            model[2](hidden).sum().backward()
+        memory.free()
+        optimizer.step()
+    assert embedding.weight.grad.coalesce().indices().tolist() == [list(range(hvd.size()))]
 
 
 def test_first_pass_needs_no_fusion_buffer(hvd, simulator, memory):

@@ -157,6 +157,8 @@ class Reductions:
         if not omitted and self._sender.send_remaining() and self._agreed is _REGULAR:
             return
         self._step_factor()  # another rank's hook may have started the exchange of the weights
+        if self.shortage.has_failed_pass:
+            self._allocate_zeros()
         for group in self._parameters.groups:
             self.start_group(group)
         for bucket in self._parameters.buckets:  # an outdated bucket may have sent some members
@@ -360,6 +362,15 @@ class Reductions:
         self._agreed = _REGULAR
         for group in self._parameters.groups:
             group.reset()
+
+    def _allocate_zeros(self) -> None:
+        """Finds a shortage before the engine allocates, because its failure aborts the group."""
+        try:
+            for state in filter(self._is_missing, self._parameters.states):
+                if not (self.shortage.cause or self._is_unused(state)):
+                    state.gradient_to_reduce()
+        except OutOfMemoryError as error:
+            self.shortage.record(error)
 
     def _has_started(self) -> bool:
         return self._factor.is_started or bool(self._sender.copies())
