@@ -47,11 +47,11 @@ NOT_SHARDABLE = {
     "AdamW8bit": "Remove independent_parameters=True",
     "ScalableShampoo": "which the ranks cannot share",
 }
-# DistributedOptimizer rejects these with any algorithm.
+# wrap_optimizer rejects these with any algorithm.
 REJECTED = {
     "AdaHessian": "create_graph=True",
-    "AdaLOMO": "all gradients were freed before their reduction",
-    "LOMO": "all gradients were freed before their reduction",
+    "AdaLOMO": "gradients were freed before their reduction",
+    "LOMO": "gradients were freed before their reduction",
     "SafeFP16Optimizer": "has no param_groups",
     "SophiaH": "create_graph=True",
 }

@@ -434,11 +434,15 @@ class DistributedOptimizer(WrappedOptimizer):
     def _check_gradients_exist(self, method: str) -> None:
         reducer = self._reducer
         if reducer.has_passes and all(parameter.grad is None for parameter in reducer.parameters):
-            raise UsageError(
-                f"{method}(): all gradients were freed before their reduction. If "
-                f"{type(self._inner).__name__} applies them during the backward pass, each rank "
-                "trains its own model. Use an ordinary optimizer with step_in_backward=True"
-            )
+            raise self._freed_gradients_error(method, "all gradients")
+
+    def _freed_gradients_error(self, method: str, gradients: str) -> UsageError:
+        return UsageError(
+            f"{method}(): {gradients} were freed before their reduction. If "
+            f"{type(self._inner).__name__} applies them during the backward pass, each rank "
+            "trains its own model. Pass an ordinary optimizer and step_in_backward=True to "
+            "DistributedOptimizer"
+        )
 
     @never_compile
     def _may_reduce(self) -> bool:

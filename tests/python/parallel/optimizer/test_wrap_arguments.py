@@ -89,6 +89,35 @@ def test_parameter_servers_reject_a_parameter_that_is_listed_twice(servers):
         )
 
 
+# --- an optimizer that runs the backward pass ---
+
+
+class Fused(torch.optim.SGD):
+    def fused_backward(self, loss):
+        loss.backward()
+        self.step()
+        self.zero_grad()
+
+
+def test_method_may_free_the_gradients_after_its_pass():
+    model, reference = make_model(), make_model()
+    optimizer = hvd.wrap_optimizer(Fused(model.parameters()), model)
+    optimizer.fused_backward(model(torch.eye(4)[hvd.rank()]).sum())
+    loss = reference(torch.eye(4)[: hvd.size()]).sum() / hvd.size()
+    Fused(reference.parameters()).fused_backward(loss)
+    assert_close(model.state_dict(), reference.state_dict())
+
+
+@pytest.mark.ranks(2)
+def test_method_that_frees_a_gradient_during_its_pass_is_rejected():
+    """LOMO applies and frees each gradient in the hook of the next parameter."""
+    model = make_model()
+    model[0].weight.register_hook(lambda _: setattr(model[2].weight, "grad", None))
+    optimizer = hvd.wrap_optimizer(Fused(model.parameters()), model, overlap=False)
+    with pytest.raises(hvd.UsageError, match=r"^fused_backward\(\): gradients were freed before"):
+        optimizer.fused_backward(model(torch.ones(4)).sum())
+
+
 # --- sparse buffers ---
 
 LAYOUTS = {

@@ -37,6 +37,8 @@ class _Progress:
     count: int = 0  # those outside no_sync(), since the last step() or zero_grad()
     is_local: bool = False  # inside no_sync()
     is_weight_late: bool = False  # the weight has changed since the gradients were reduced
+    is_in_method: bool = False  # a public method that the wrapped class adds is running
+    has_freed_gradients: bool = False  # during a pass of that method
 
     # The running pass.
     accumulated: set[int] = field(default_factory=set)  # parameter indices
@@ -159,9 +161,13 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         progress = self._progress
         if not progress.accumulated:
             return False
+        self._extra.end_pass()
+        if progress.is_in_method:
+            parameters = self._reducer.parameters
+            gradients = (parameters[index].grad for index in progress.accumulated)
+            progress.has_freed_gradients |= any(each is None for each in gradients)
         progress.accumulated.clear()
         progress.count += not progress.is_local
-        self._extra.end_pass()
         return progress.reduces
 
     def _on_empty_pass(self, has_constant_loss: bool) -> None:
@@ -216,15 +222,25 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         if "step" in name:  # such as SAM's second_step, which replaces step()
             self._reducer.feedback.drop_saved()
         guarded = super()._guard_method(name, method)
-        if name != "second_step" or not self._is_member:
+        if not self._is_member:
             return guarded
 
         @wraps(method)
-        def second_step(*args: Any, **kwargs: Any) -> Any:
-            self._statistics.average(self._reducer, self.process_set)
-            return guarded(*args, **kwargs)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if name == "second_step":
+                self._statistics.average(self._reducer, self.process_set)
+            progress = self._progress
+            was_in_method, progress.is_in_method = progress.is_in_method, True
+            try:
+                result = guarded(*args, **kwargs)
+            finally:
+                progress.is_in_method = was_in_method
+                has_freed, progress.has_freed_gradients = progress.has_freed_gradients, False
+            if has_freed and self.process_set.size() != 1:  # as LOMO's fused_backward does
+                raise self._freed_gradients_error(name, "gradients")
+            return result
 
-        return second_step
+        return call
 
     # --- the script's calls ----------------------------------------------------------------------
 
