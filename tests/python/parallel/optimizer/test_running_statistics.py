@@ -305,6 +305,7 @@ def test_layers_are_matched_by_name_and_found_with_new_parameters(hvd):
 
 @pytest.mark.cpu_only("tests how the layers are found")
 @pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore::torch.jit.TracerWarning")
+@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="PyTorch has removed torch.jit.trace")
 def test_traced_model_has_its_statistics_averaged(hvd):
     model = torch.jit.trace(make_model(), torch.randn(2, 3, 4), check_trace=False)
     check_training(hvd, model, wrap(hvd, model))
