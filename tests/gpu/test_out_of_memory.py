@@ -129,6 +129,24 @@ def test_all_ranks_discard_the_pass_and_train_on(hvd, memory, case, failing_step
     training.assert_equals(uninterrupted)
 
 
+def test_pass_without_a_gradient_ends_in_synchronize(hvd, memory):
+    training, uninterrupted = Training(hvd), Training(hvd)
+    training.step(0)
+    loss = training.loss(1)
+    if hvd.rank() == 0:
+        loss.register_hook(memory.fill)
+    with pytest.raises(torch.OutOfMemoryError):
+        loss.backward()
+    if hvd.rank() == 0:
+        with pytest.raises(torch.OutOfMemoryError, match="rank 0 ran out of memory"):
+            training.optimizers[0].synchronize()
+    memory.free()
+    training.step(2)
+    uninterrupted.step(0)
+    uninterrupted.step(2)
+    training.assert_equals(uninterrupted)
+
+
 def test_sparse_gradient_needs_no_memory(hvd, memory):
     embedding = nn.Embedding(4 * WIDTH, WIDTH, sparse=True)
     model = nn.Sequential(embedding, nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 1)).cuda()

@@ -128,6 +128,7 @@ class _Rounds:
                 member._extra.reduce(member._reducer, member.process_set)
             _finish_statistics(caller, own, combined)
         except SharedOutOfMemoryError as failure:
+            self.had_late_rank = False
             vote.wait()
             raise _after_shortage(selected, failure) from None
         except HoraError as failure:
