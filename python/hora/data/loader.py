@@ -44,8 +44,9 @@ class DistributedDataLoader(DataLoader[T_co]):
 
     A pass that has yielded its last batch ends when the script releases the iterator, as at the end
     of a loop over ``zip()``. A state from after that resumes in the next epoch. A state from before
-    that, or from the handler of an exception, belongs to the last step. It resumes with an empty
-    pass and a warning. In both cases, ``set_epoch`` after ``load_state_dict`` has precedence.
+    that, or from the handler of an exception, belongs to the last step, and resumes with an empty
+    pass. Both warn, because the loader cannot tell whether the script has counted the epoch.
+    ``set_epoch`` after ``load_state_dict`` has precedence.
 
     Args:
         dataset: A map-style dataset, the same on all ranks. The first pass warns if it finds a
@@ -77,6 +78,7 @@ class DistributedDataLoader(DataLoader[T_co]):
     # in the last step also closes a pass, so set_epoch can still resume at the end of that epoch.
     _closed_epoch: int | None = None
     _loaded_closed_epoch: int | None = None
+    _warns_of_closed_epoch = False  # the script has loaded such a state, and selected no epoch
     _has_empty_iterator = False  # __iter__ has returned an empty pass, which has not started
 
     def __init__(
@@ -148,6 +150,16 @@ class DistributedDataLoader(DataLoader[T_co]):
                 "loader.set_epoch(epoch) before each pass",
                 RuntimeWarning,
             )
+        elif self._warns_of_closed_epoch:
+            warn(
+                f"DistributedDataLoader: this pass starts epoch {self._next_epoch}, because the "
+                "loaded state is from after the last batch of the previous one. That is right "
+                "after a complete loop over zip() or next(). After a break in the last step, a "
+                "script that resumes the same epoch trains one too many. To select the epoch, "
+                "call loader.set_epoch(epoch) before each pass",
+                RuntimeWarning,
+            )
+        self._warns_of_closed_epoch = False
         return self._pass()
 
     def _resumes_at_end(self) -> bool:
@@ -219,6 +231,7 @@ class DistributedDataLoader(DataLoader[T_co]):
 
     def _set_next_epoch(self, epoch: int) -> None:
         self._next_epoch, self._order._requested_epoch = epoch, None
+        self._warns_of_closed_epoch = False
         if epoch == self._loaded_closed_epoch:
             end = self._order._epoch_length()
             self._order.load_state_dict({"epoch": epoch, "processed_num": end})
@@ -278,6 +291,7 @@ class DistributedDataLoader(DataLoader[T_co]):
         self._closed_epoch = self._loaded_closed_epoch = state.get("closed_epoch")
         self._has_empty_iterator = False
         self._set_next_epoch(self._order.epoch)
+        self._warns_of_closed_epoch = self._closed_epoch is not None
 
 
 def _reject_unshardable(dataset: Any, options: dict[str, Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from contextlib import nullcontext
 from itertools import islice
 
 import pytest
@@ -15,6 +16,7 @@ pytestmark = [
 ]
 
 EMPTY = r"this pass is empty.*no batch left in epoch 0.*set_epoch\(epoch\)"
+NEXT_EPOCH = r"this pass starts epoch \d.*break in the last step.*set_epoch\(epoch\)"
 
 
 @pytest.fixture
@@ -51,7 +53,8 @@ def test_loader_that_was_read_to_its_end_resumes_in_the_next_epoch(make, read, o
     reference, state = make(**options), None
     for _ in range(3):
         loader = make(make(state, **options).state_dict(), **options)  # restarts twice
-        assert read(loader) == with_for(reference)
+        with pytest.warns(RuntimeWarning, match=NEXT_EPOCH) if state else nullcontext():
+            assert read(loader) == with_for(reference)
         state = loader.state_dict()
 
 
@@ -68,7 +71,10 @@ def test_step_on_the_only_remaining_batch_ends_the_epoch_but_a_peek_does_not(hvd
     for batch in islice(loader, 1):
         assert batch.tolist() == with_for(reference)[-1]
         hvd.allreduce(torch.ones(1))  # stands for the reduction of a step
-    assert with_for(make(loader.state_dict())) == with_zip(loader) == with_for(reference)
+    resumed = make(loader.state_dict())
+    resumed.set_epoch(1)
+    assert resumed.state_dict()["epoch"] == loader.state_dict()["epoch"]
+    assert with_for(resumed) == with_zip(loader) == with_for(reference)
 
 
 def test_commit_after_a_zipped_pass_resumes_in_the_next_epoch(hvd, make):

@@ -271,6 +271,8 @@ class SamplerEntry(_ResumableEntry):
         super().load(state, extra)
         if extra is not None:
             self.sampler._is_in_pass = extra["is_in_pass"]
+            if isinstance(self.value, DistributedDataLoader):  # an uninterrupted job goes on alike
+                self.value._warns_of_closed_epoch = False
 
 
 class ShardsEntry(_ResumableEntry):
