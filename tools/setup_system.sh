@@ -18,6 +18,8 @@ fi
 if [ -n "${HORA_SETUP_SYSTEMS:-}" ]; then wanted+=(debootstrap); fi
 # For Spark (make test-ecosystem-ci).
 if [ -n "${HORA_SETUP_ALL:-}" ] && ! command -v java >/dev/null; then wanted+=(default-jre-headless); fi
+# For pyright (make lint), which otherwise downloads its own Node.js.
+if [ -n "${HORA_SETUP_ALL:-}" ] && ! command -v node >/dev/null; then wanted+=(nodejs); fi
 # Optional packages. A plugin is built only if its library is installed.
 # ccache is part of each compile command, so installing it after `make run` would rebuild the core.
 optional=(ccache)
