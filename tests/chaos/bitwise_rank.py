@@ -15,6 +15,7 @@ from itertools import pairwise
 import hora.torch as hvd
 import torch
 
+hvd.init()
 slot = os.environ["RANK"]
 folder = sys.argv[1]
 torch.manual_seed(1)
