@@ -88,7 +88,7 @@ class ExampleEnv:
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),
         }  # fmt: skip
-        if "torch.load(path))" in text:  # continues an example that has saved the model
+        if "load_state_dict(torch.load(" in text:  # continues an example that has saved the model
             torch.save(model.state_dict(), self.names["path"])
         # assumes a wrapped optimizer
         if "optimizer" in text and not re.search(_BUILDS_OPTIMIZER, text):
