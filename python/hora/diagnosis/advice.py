@@ -40,9 +40,9 @@ BACKWARD_PASS_REMEDY = (
     "optimizer.synchronize() on all ranks after backward()."
 )
 LOADER_PASS_REMEDY = (
-    "All ranks must start each pass of a wrapped loader, even for next(iter(loader)), and leave it "
-    "after the same batch. To read on one rank alone, use the loader that you passed to "
-    "wrap_loader."
+    "All ranks must call wrap_loader in the same order, start each pass, even for "
+    "next(iter(loader)), and make the same steps in it. To read on one rank alone, use the loader "
+    "that you passed to wrap_loader."
 )
 NEW_RANK_REMEDY = (
     "A new rank runs the collectives before hvd.elastic.run, and the other ranks run those of the "
@@ -78,7 +78,10 @@ def _unmatched_loader_pass(waiter: RankReport, late: RankReport, is_cycle: bool)
         for each in ranks
         if reads_wrapped_loader(each.stack)
     ]
-    return " ".join([*readers, LOADER_PASS_REMEDY]) if readers else ""
+    remedies = [LOADER_PASS_REMEDY]
+    if is_cycle and matches_backward_passes(waiter.stack + late.stack):
+        remedies.append(BACKWARD_PASS_REMEDY)
+    return " ".join(readers + remedies) if readers else ""
 
 
 def _find_cause(waiter: RankReport, operation: Operation, late: RankReport, is_cycle: bool) -> str:

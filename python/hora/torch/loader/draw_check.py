@@ -27,8 +27,9 @@ _SEED_CALLS = {
 
 
 class DrawCheck:
-    """Watches the first steps of one loader in one group of ranks. Not thread-safe.
+    """Watches some steps of one loader in one group of ranks. Not thread-safe.
 
+    It starts to watch after batches 0, 8, 16, 32 and so on, because the first ones may not train.
     A step is the time between two batches. Two ranks draw the same numbers if a global generator
     advances in each watched step, and had the same state on both ranks before its first draw.
     """
@@ -40,6 +41,7 @@ class DrawCheck:
         self._name = f"{name}.random numbers"
         self._process_set = process_set
         self._batches = 0
+        self._first = 0  # the batch at which the watched steps start
         self._states: dict[str, str] = {}  # the digests of the generators at the last observation
         self._first_draws: dict[str, str] = {}  # their digests before their first draw
         self._drawn: set[str] = set()  # in the current step
@@ -60,8 +62,12 @@ class DrawCheck:
 
     def count_batch(self) -> None:
         """Ends a step. Collective, but waits only for an exchange from an earlier step."""
+        if self._batches >= 8 and self._batches.bit_count() == 1:
+            self._first = self._batches
+            self._states, self._first_draws, self._steps = {}, {}, Counter()
+        step = self._batches - self._first
         self._batches += 1
-        if self._batches > _WATCHED_STEPS + 1:
+        if step > _WATCHED_STEPS:
             self.finish()
             return
         self._observe()
@@ -69,7 +75,7 @@ class DrawCheck:
         if torch.is_grad_enabled():
             self._steps.update(self._drawn)
         self._drawn.clear()
-        if self._batches == _WATCHED_STEPS + 1:
+        if step == _WATCHED_STEPS:
             self._watching.discard(self)
             names = [name for name, steps in self._steps.items() if steps == _WATCHED_STEPS]
             draws = [(name, self._first_draws[name]) for name in names]

@@ -12,17 +12,17 @@ import torch
 from torch.utils.data import DataLoader
 
 from hora import runtime
-from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter, reset_count
 from hora.data.dataset_digest import dataset_digest
-from hora.errors import UsageError
+from hora.errors import MismatchError, UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.loader.arguments import check_loader, checked_optimizers
 from hora.torch.loader.batch_stream import BatchStream, Position
 from hora.torch.loader.draw_check import DrawCheck
 from hora.torch.loader.generators import get_states, own_generators, set_states
-from hora.torch.loader.part_weights import PartWeights
-from hora.torch.loader.passes import Part, PartSampler, Pass
+from hora.torch.loader.part_weights import PartWeights, check_weighted
+from hora.torch.loader.passes import PartSampler, Pass
+from hora.torch.loader.progress import Progress, Saved
 from hora.torch.loader.worker_seeds import seeding_workers
 from hora.torch.objects import allgather_object
 from hora.torch.operations.gather_scatter import allgather
@@ -34,15 +34,19 @@ T_co = TypeVar("T_co", covariant=True)
 
 # The numbers name the operations, so that the passes of different loaders never match.
 _loaders = SequenceCounter("wrapped loaders")
-_STATE_KEYS = {"passes", "position", "is_exhausted", "generators"}
+_STATE_KEYS = {"passes", "position", "place", "generators"}
 
 
-def wrap_loader(loader: DataLoader[T], *optimizers: torch.optim.Optimizer) -> WrappedLoader[T]:
+def wrap_loader(
+    loader: DataLoader[T],
+    optimizer: torch.optim.Optimizer | None = None,
+    *more_optimizers: torch.optim.Optimizer,
+) -> WrappedLoader[T]:
     """Returns a loader that divides each batch of ``loader`` among the ranks.
 
     Together, the ranks get exactly the batches that ``loader`` yields on rank 0. Each rank loads
     only its contiguous part. If the parts differ in size, each optimizer gets the size of the
-    latest one as its weight, until the pass ends. A rank without a sample repeats one with the
+    latest one as its weight, until the loader's end. A rank without a sample repeats one with the
     weight 0, so all ranks make the same steps.
 
     All ranks must wrap their loaders in the same order. A pass is collective: all ranks start it,
@@ -56,14 +60,15 @@ def wrap_loader(loader: DataLoader[T], *optimizers: torch.optim.Optimizer) -> Wr
     Args:
         loader: A ``DataLoader`` over a map-style dataset, with any sampler or batch sampler. With
             ``batch_size=None``, hora divides keys that are lists or arrays.
-        *optimizers: The results of ``wrap_optimizer`` that train on these batches. The loader
-            divides among the ranks of their process set. A loader for evaluation needs none.
+        optimizer: The result of ``wrap_optimizer`` that trains on these batches. The loader divides
+            among the ranks of its process set. A loader for evaluation needs none.
+        *more_optimizers: Further such optimizers, as in a GAN.
 
     Raises:
         UsageError: The loader has an ``IterableDataset``, a sampler that already shards, or its
             own ``__iter__``, or an optimizer is not distributed.
     """
-    return WrappedLoader(loader, *optimizers)
+    return WrappedLoader(loader, *([] if optimizer is None else [optimizer]), *more_optimizers)
 
 
 class WrappedLoader(DataLoader[T_co]):
@@ -89,9 +94,7 @@ class WrappedLoader(DataLoader[T_co]):
         self._checked_in = -1  # the group in which the datasets were compared
         self._draw_check: DrawCheck | None = None
         self._passes = 0  # started ones, including those before load_state_dict
-        self._pass: Pass | None = None  # the latest one, until it has ended
-        self._loaded: Position | None = None  # where the next pass resumes
-        self._is_loaded_exhausted = False
+        self._progress = Progress(Saved())
         self._loads = 0  # the calls of load_state_dict
         self._has_batch = False
         self.part_size = 0
@@ -102,8 +105,9 @@ class WrappedLoader(DataLoader[T_co]):
         return getattr(self._original, name)  # a method of a subclass
 
     def __getstate__(self) -> dict[str, Any]:
-        in_flight = {"_pass": None, "_iterator": None, "_draw_check": None, "_checked_in": -1}
-        return vars(self) | in_flight | {"_parts": PartSampler(self._original)}
+        in_flight = {"_iterator": None, "_draw_check": None, "_checked_in": -1}
+        passes = {"_parts": PartSampler(self._original), "_progress": Progress(Saved())}
+        return vars(self) | in_flight | passes
 
     def __len__(self) -> int:
         return len(self._original)
@@ -132,7 +136,8 @@ class WrappedLoader(DataLoader[T_co]):
 
         Args:
             rows: The results for this rank's part: a tensor, a NumPy array, or a list of objects
-                such as file names. A sample may have any number of rows.
+                such as file names. A sample may have any number of rows. Rows of different
+                lengths, as after padding, need a list.
         """
         if not self._has_batch:
             raise UsageError("gather: this loader has yielded no batch. Call it inside the loop")
@@ -140,7 +145,11 @@ class WrappedLoader(DataLoader[T_co]):
         end = None if self.part_size else 0
         if isinstance(rows, torch.Tensor):
             tensor = rows.detach() if rows.ndim else rows.detach()[None]
-            return allgather(tensor[:end], name, process_set)
+            try:
+                return allgather(tensor[:end], name, process_set)
+            except MismatchError as error:
+                message = f"{error} If each rank pads its own part, gather rows.tolist() instead"
+                raise MismatchError(message, reason=error.reason, ranks=error.ranks) from None
         if isinstance(rows, (numpy.ndarray, numpy.generic)):
             arrays = allgather_object(numpy.atleast_1d(rows)[:end], name, process_set)
             return numpy.concatenate(arrays)
@@ -154,8 +163,9 @@ class WrappedLoader(DataLoader[T_co]):
     def state_dict(self) -> dict[str, Any]:
         """Returns the position in the latest pass, and the generators of the loader and sampler.
 
-        After a ``break``, the state resumes at the next batch, if there is one. It omits the
-        global generators, from which the later passes may draw their order.
+        After a ``break``, the state resumes at the next batch, if there is one. A pass without
+        training does not count if it is inside another one, or has only one batch. The state omits
+        the global generators, from which the later passes may draw their order.
         """
         return self._state(resumes_left_pass=True)
 
@@ -169,39 +179,30 @@ class WrappedLoader(DataLoader[T_co]):
                 f"load_state_dict: the state is not that of a wrapped loader, because it lacks "
                 f"'{min(missing)}'. Load it into the kind of loader that has saved it"
             )
-        self._loaded = Position(**state["position"]) if state["position"] else None
-        self._is_loaded_exhausted = state["is_exhausted"]
+        position = Position(**state["position"]) if state["position"] else None
+        self._progress = Progress(Saved(position, state["place"]))
         self._passes = state["passes"]
         self._loads += 1
-        self._pass = self._iterator = None
+        self._iterator = None
         set_states(own_generators(self._original), state["generators"])
 
     def _state(self, *, resumes_left_pass: bool) -> dict[str, Any]:
-        position, is_exhausted = self._loaded, self._is_loaded_exhausted
-        if (current := self._pass) is not None:
-            is_exhausted = current.is_exhausted()
-            position = current.position()
-            if current.is_left and (is_exhausted or not (resumes_left_pass and position.yielded)):
-                position = None
+        position, place = self._progress.saved(resumes_left_pass=resumes_left_pass)
         return {
             "passes": self._passes,
-            "position": asdict(position) if position and position.states else None,
-            "is_exhausted": is_exhausted,
+            "position": asdict(position) if position else None,
+            "place": place,
             "generators": get_states(own_generators(self._original)),
         }
 
     def _start_pass(self) -> tuple[Pass, Iterator[Any]]:
         """Returns the next pass, and PyTorch's iterator over this rank's parts."""
-        loaded, self._loaded = self._loaded, None
-        if loaded and self._is_loaded_exhausted and self._process_set.rank() == 0:
-            warn(
-                "wrap_loader: this pass is empty, because the loaded state was saved after the "
-                "last batch of an unfinished pass. If that epoch was complete, save the state "
-                "after the loop has ended, or delete the result of iter(loader) first",
-                RuntimeWarning,
-            )
-        self._is_loaded_exhausted = False
-        current = self._pass = Pass(self._new_stream(loaded), self._process_set)
+        start = self._progress.next_start()
+        if self._process_set.rank() == 0:
+            start.warn_if_ambiguous()
+        loaded = start.position
+        current = Pass(self._original, self._new_stream(loaded), self._process_set)
+        self._progress.start(current)
         # An earlier process has drawn the seed of a resumed pass, and that of persistent workers.
         has_workers = self._iterator is not None
         has_seed = bool(loaded or (self.persistent_workers and self._passes and not has_workers))
@@ -228,17 +229,25 @@ class WrappedLoader(DataLoader[T_co]):
                 stream.dataset_digest = dataset_digest(self.dataset)
         return stream
 
-    def _on_batch(self, part: Part) -> None:
+    def _select_batch(self, current: Pass) -> None:
+        """Makes the weights, ``part_size`` and ``gather`` refer to the pass's latest batch."""
+        assert current.latest is not None
         self._has_batch = True
-        self.part_size = part.size
-        self._weights.set(None if part.is_equal else part.size)
+        self.part_size = current.latest.size
+        self._weights.apply(current)
+
+    def _on_batch(self, current: Pass) -> None:
+        self._select_batch(current)
         if self._draw_check is not None:
             self._draw_check.count_batch()
 
     def _on_end(self, ended: Pass) -> None:
-        if self._pass is ended:
-            self._pass = None
-        self._weights.set(None)
+        ended.has_ended = True
+        outer = self._progress.running_pass()
+        if outer is not None and outer.latest is not None:
+            self._select_batch(outer)
+        else:
+            self._weights.apply(None)
         if self._draw_check is not None:
             self._draw_check.finish()
 
@@ -271,6 +280,9 @@ class _Iterator:
                 "wrap_loader: the ranks have changed since this pass started. Put the loader in "
                 "the TorchState, and call iter(loader) inside the training function"
             )
+        if not current.has_ended:
+            check_weighted(current)
+            loader._progress.advance(current)
         try:
             batch = next(self._batches)
         except StopIteration:
@@ -279,9 +291,8 @@ class _Iterator:
         except Exception:  # the script may skip a batch that has failed to load
             current.take()
             raise
-        part = current.take()
-        assert part is not None
-        loader._on_batch(part)
+        current.take()
+        loader._on_batch(current)
         return batch
 
     def __del__(self) -> None:

@@ -8,6 +8,7 @@ import io
 import itertools
 import random
 import warnings
+import weakref
 from contextlib import contextmanager, nullcontext
 from unittest import mock
 
@@ -222,7 +223,9 @@ def test_endless_sampler_is_read_a_bounded_distance_ahead_and_no_step_waits(hvd,
     for _ in itertools.islice(loader, 160):
         waits.append((len(engine.calls), len(engine.waited)))
     assert next(sampler) <= (160 + 32) * 4
-    assert len(engine.calls) <= 160 // 16 + 3
+    assert (
+        len(engine.calls) <= 160 // 16 + 3 + 5
+    )  # the last term is for the check of random numbers
     for (submitted, _), (_, waited) in itertools.pairwise(waits):
         assert waited <= submitted  # a step waits only for messages of earlier steps
 
@@ -299,21 +302,58 @@ def test_weight_of_the_script_stays_for_later_batches(hvd):
     assert [optimizer._reducer.weight for _ in loader] == [0.5, 0.5]
 
 
+class Trainer:
+    def __init__(self, hvd):
+        self.model = nn.Linear(1, 1)
+        self.optimizer = hvd.wrap_optimizer(torch.optim.SGD(self.model.parameters()), self.model)
+
+    def step(self):
+        self.optimizer.zero_grad()
+        self.model(torch.ones(1)).sum().backward()
+        self.optimizer.step()
+
+
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize("has_new_model", [False, True])
-def test_replaced_optimizer_causes_a_warning_until_the_loader_is_wrapped_again(hvd, has_new_model):
-    model = nn.Linear(1, 1)
-    optimizers = [hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model)]
-    loader = hvd.wrap_loader(DataLoader(range(hvd.size() + 1), 9), *optimizers)
-    if has_new_model:
-        model, optimizers = nn.Linear(1, 1), []
-        gc.collect()
-    optimizers.append(hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model))
-    with pytest.warns(RuntimeWarning, match="has replaced the optimizer"):
-        list(loader)
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_step_without_the_weights_causes_a_warning(hvd, is_replaced):
+    old, new = Trainer(hvd), Trainer(hvd)
+    loader = DataLoader(range(hvd.size() + 1), 9)
+    loader = hvd.wrap_loader(loader, optimizer=old.optimizer if is_replaced else None)
+    reference = weakref.ref(old.optimizer)
+    del old
+    gc.collect()
+    assert reference() is None
+    with pytest.warns(RuntimeWarning, match="Pass the optimizer"):
+        _ = [new.step() for _ in loader]
     with warnings_of_all_ranks(hvd) as messages:
-        list(hvd.wrap_loader(loader, optimizers[-1]))
+        _ = [new.step() for _ in hvd.wrap_loader(loader, new.optimizer)]
     assert not messages
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("are_equal", [True, False])
+def test_zipped_loaders_that_need_different_weights_cause_a_warning(hvd, are_equal):
+    trainer = Trainer(hvd)
+    sizes = hvd.size() + 1, hvd.size() + 1 if are_equal else hvd.size()
+    loaders = [hvd.wrap_loader(DataLoader(range(2 * n), n), trainer.optimizer) for n in sizes]
+    with warnings_of_all_ranks(hvd) as messages:
+        _ = [trainer.step() for _ in zip(*loaders, strict=False)]
+    assert bool(messages) != are_equal and all("different proportions" in m for m in messages)
+
+
+@pytest.mark.ranks(2)
+def test_constant_loss_before_a_change_of_the_weights_causes_a_warning(hvd):
+    trainer = Trainer(hvd)
+    batches = [range(hvd.size() + 1), range(2 * hvd.size() + 1)]
+    loader = hvd.wrap_loader(DataLoader(SAMPLES, batch_sampler=batches), trainer.optimizer)
+    with warnings_of_all_ranks(hvd) as messages:
+        for step, _ in enumerate(loader):
+            is_constant = (hvd.rank(), step) == (0, 0)
+            number = torch.ones(1, requires_grad=True)
+            (number if is_constant else trainer.model(number)).sum().backward()
+            if step == 1:
+                trainer.optimizer.step()
+    assert len(messages) == 1 and "optimizer.synchronize()" in messages[0]
 
 
 @pytest.mark.depends_on_size
@@ -350,6 +390,15 @@ def test_gathered_rows_and_averaged_metrics_are_exact(hvd):
     assert averages.compute() == {"mean": pytest.approx(5)}
     with pytest.raises(hvd.UsageError, match="gather each field separately"):
         loader.gather({"numbers": numbers})
+
+
+@pytest.mark.ranks(2)
+def test_error_of_padded_rows_names_the_remedy(hvd):
+    loader = hvd.wrap_loader(DataLoader(range(hvd.size()), hvd.size()))
+    rows = next(iter(loader)).expand(1, 1 + hvd.rank())
+    with pytest.raises(hvd.MismatchError, match=r"gather rows\.tolist\(\)"):
+        loader.gather(rows)
+    assert loader.gather(rows.tolist()) == [[rank] * (1 + rank) for rank in range(hvd.size())]
 
 
 @pytest.mark.ranks(3)
@@ -400,6 +449,39 @@ def test_state_after_the_last_batch_depends_on_whether_the_loop_has_ended(hvd, k
     with warnings_of_all_ranks(hvd) as messages:
         assert read(loader) == []
     assert len(messages) == 1 and "this pass is empty" in messages[0]
+
+
+def test_passes_without_training_do_not_change_the_position(hvd):
+    trainer = Trainer(hvd)
+    batches = [list(range(first, first + 5)) for first in range(0, 20, 5)] + [[20]]
+    loader = hvd.wrap_loader(DataLoader(SAMPLES, batch_sampler=batches), trainer.optimizer)
+    kept = iter(loader)
+    next(kept)
+    states = []
+    for _ in loader:
+        trainer.step()
+        before = loader.part_size, trainer.optimizer._reducer.weight
+        assert read(loader) == batches  # an evaluation
+        assert (loader.part_size, trainer.optimizer._reducer.weight) == before
+        states.append(loader.state_dict())
+        read(loader, 2)
+    next(iter(loader))
+    for state, expected in (loader.state_dict(), batches), (states[2], batches[3:]):
+        loader.load_state_dict(state)
+        assert read(loader, 1) == expected[:1]
+        assert read(loader) == expected
+
+
+def test_state_from_after_a_break_resumes_with_a_warning(hvd):
+    trainer = Trainer(hvd)
+    loader = hvd.wrap_loader(DataLoader(range(12), 4), trainer.optimizer)
+    for _ in loader:
+        trainer.step()
+        break
+    loader.load_state_dict(loader.state_dict())
+    with warnings_of_all_ranks(hvd) as messages:
+        assert read(loader) == [[4, 5, 6, 7], [8, 9, 10, 11]]
+    assert len(messages) == 1 and "save before the break" in messages[0]
 
 
 def test_order_that_cannot_be_restored_causes_a_warning(hvd):
@@ -490,12 +572,14 @@ def test_workers_draw_other_numbers_on_each_rank(hvd, initialize):
     [(torch.rand, "torch.manual_seed"), (numpy.random.rand, "numpy.random.seed")],
     ids=["torch", "numpy"],
 )
-def test_steps_that_draw_the_same_numbers_cause_one_warning(hvd, draw, call):
+@pytest.mark.parametrize("unused", [0, 1, 13])
+def test_steps_that_draw_the_same_numbers_cause_one_warning(hvd, draw, call, unused):
     seed_all()
     with warnings_of_all_ranks(hvd) as messages:
-        for _ in range(2):
-            for batch in hvd.wrap_loader(DataLoader(SAMPLES, 9, shuffle=True)):
-                draw(len(batch))
+        loader = hvd.wrap_loader(DataLoader(SAMPLES, 8, shuffle=True))
+        read(loader, unused)
+        for batch in itertools.chain(loader, loader):
+            draw(len(batch))
     assert len(messages) == 1 and messages[0].endswith(f"add {call}(1 + hvd.rank())")
 
 

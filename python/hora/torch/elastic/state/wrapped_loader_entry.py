@@ -17,7 +17,7 @@ class WrappedLoaderEntry(Entry):
     def capture(self) -> tuple[Any, Extra]:
         """Returns the position. A pass that the script has left is saved as finished."""
         state = self.value._state(resumes_left_pass=False)
-        return state | {"is_exhausted": False}, {}  # the script expects the end of the pass
+        return state | {"place": ""}, {}  # needs no warning, because the script resumes as it was
 
     def before_interrupt(self) -> None:
         """Keeps the position, because the exception would look like a ``break``."""

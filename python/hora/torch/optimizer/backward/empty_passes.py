@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from hora._internal.script_warnings import warn
 from hora.process_sets import ProcessSet
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients, average_gradients
 from hora.torch.optimizer.reducer.phase import Phase
@@ -34,7 +35,25 @@ class EmptyPasses:
     def __init__(self) -> None:
         self.count = 0
         self.follows_constant = False
+        self._weight: float | None = None  # during the first pass
         self._copies: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
+
+    def add(self, weight: float | None) -> None:
+        """Records an empty pass, during which the optimizer has this weight."""
+        if not self.count:
+            self._weight = weight
+        self.count += 1
+
+    def replace_pass(self, weight: float | None) -> None:
+        """Records a late round, in which the optimizer has had this weight."""
+        if self.count and weight != self._weight:
+            warn(
+                "backward(): a pass on this rank has reached no parameter, and the rank's weight "
+                "has changed before the step, so the accumulated gradients have wrong weights. "
+                "Call optimizer.synchronize() on all ranks after each backward()",
+                RuntimeWarning,
+            )
+        self.count = max(self.count - 1, 0)
 
     def clear(self) -> None:
         """Forgets the passes."""

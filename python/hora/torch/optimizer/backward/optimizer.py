@@ -15,6 +15,7 @@ from hora._internal.stopwatch import stopwatch
 from hora.core.ops import ReduceOp
 from hora.errors import UsageError
 from hora.torch.compression import Compression
+from hora.torch.optimizer.activity import activity
 from hora.torch.optimizer.backward import passes as backward_passes
 from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.empty_passes import EmptyPasses
@@ -168,12 +169,13 @@ class BackwardReducingOptimizer(DistributedOptimizer):
             progress.has_freed_gradients |= any(each is None for each in gradients)
         progress.accumulated.clear()
         progress.count += not progress.is_local
+        activity.record(self._reducer.weight)
         return progress.reduces
 
     def _on_empty_pass(self, has_constant_loss: bool) -> None:
         if self._progress.is_local or not self._is_member or self._reducer.is_suspended:
             return
-        self._empty.count += 1
+        self._empty.add(self._reducer.weight)
         self._empty.follows_constant |= has_constant_loss
 
     # --- the reduction ---------------------------------------------------------------------------

@@ -189,7 +189,7 @@ class _Rounds:
         for member in selected:
             member._has_missed_pass = self._missed_pass and not is_late
         for member in {caller, *selected} if is_late else ():
-            member._empty.count = max(member._empty.count - 1, 0)
+            member._empty.replace_pass(member._reducer.weight)
 
     def _with_earlier_passes(self, due: list[Member]) -> list[int]:
         passes = max(member.backward_passes_per_step for member in due)

@@ -277,7 +277,8 @@ def add_mismatch_hint(
     elif error.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
         hint = (
             "If the optimizers are the same, some ranks have called set_weight() and others have "
-            "not: call it on every rank. The same goes for pruning"
+            "not: call it on every rank. The same goes for pruning. If a loss may be a constant, "
+            "call optimizer.synchronize() after each backward()"
         )
     else:
         return error
