@@ -58,7 +58,7 @@ class ClipWatch:
     def before_clipping(self, tensors: list[torch.Tensor]) -> None:
         """Records the assigned gradients among ``tensors``."""
         phase = self._step.phase
-        if phase in LOCAL_PHASES:  # the reducer notices every change after a backward pass
+        if phase in LOCAL_PHASES:  # the reducer detects every change after a backward pass
             return
         changes = self._parameters.records.changes()
         assigned = changes if phase in IDLE_PHASES else filter(itemgetter(1), changes)
