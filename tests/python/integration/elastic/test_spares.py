@@ -61,7 +61,7 @@ def run_job(folder: Path, spares: int, *argv: str) -> launched.JobResult:
         mark.unlink()
     options = ("--min-np", "1", "--spares", str(spares), "--preload", "mark")
     paths = [str(folder), *filter(None, [os.environ.get("PYTHONPATH")])]
-    env = {"PYTHONPATH": os.pathsep.join(paths)}
+    env = {"PYTHONPATH": os.pathsep.join(paths), "PYTHONHASHSEED": "1"}  # equal in all jobs
     with launched.start(
         "--no-prefix", "-np", 1, *options, *argv, env=env, stdin=subprocess.PIPE
     ) as job:

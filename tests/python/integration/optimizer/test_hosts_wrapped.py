@@ -45,7 +45,7 @@ def test_gpt_ends_with_the_weights_of_one_process(four, expected, backend):
 
 
 def test_gpt_resumes_with_the_recipe_of_the_manual(four, expected, tmp_path):
-    (recipe,) = (block.text for block in manual.python() if "stateful = " in block.text)
+    (recipe,) = (block.text for block in manual.python() if "stateful" in block.text)
     checkpoint = str(tmp_path / "checkpoint.pt"), recipe
     assert four.call(on_rank.train_gpt, True, 1, checkpoint) != expected
     assert four.call(on_rank.train_gpt, True, EPOCHS, checkpoint) == expected
