@@ -21,7 +21,7 @@ else
   ruff format --quiet --check "${paths[@]}"
   clang-format --dry-run -Werror "${cpp[@]}"
   codespell
-  mypy --no-error-summary
+  mypy --no-error-summary -p hora -p _hora_autoload
   mypy --no-error-summary tests/typing/consumer.py
   python tests/typing/check_manual.py
   echo "lint: clean"
