@@ -72,7 +72,7 @@ class Progress:
             self._loaded = Saved()
         self._outer = running if running is not None and running.has_trained else None
         self._latest = current
-        self._first_yielded = current.position().yielded
+        self._first_yielded = current.stream.position.yielded
 
     def advance(self, current: Pass) -> None:
         """Records that the script takes a batch from this pass, which may be an earlier one."""
@@ -98,7 +98,7 @@ class Progress:
         current = self._latest
         if current is None or current.is_running:
             return
-        is_peek = current.is_left and current.position().yielded <= self._first_yielded + 1
+        is_peek = current.is_left and current.stream.position.yielded <= self._first_yielded + 1
         if self._outer is not None and self._outer.is_running and not current.has_trained_inside:
             self._latest, self._outer = self._outer, None
         elif is_peek and not (current.has_ended or current.has_trained or current.is_exhausted()):
