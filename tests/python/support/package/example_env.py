@@ -57,8 +57,9 @@ class ExampleEnv:
         is_model_parallel = "parallelize_module" in text
         if is_model_parallel:  # all ranks read the same samples
             rank = 0
-        # All ranks get the same model, unless the example broadcasts it itself.
-        torch.manual_seed(rank if "broadcast_parameters(model" in text or "wrap_opt" in text else 0)
+        # An example that builds its optimizer must also give all ranks the same weights.
+        has_own_weights = re.search(r"broadcast_parameters\(model|wrap_opt|DistributedOpt", text)
+        torch.manual_seed(rank if has_own_weights else 0)
         model: nn.Module = Net()
         if is_model_parallel:
             model = nn.Sequential(nn.Linear(INPUTS, 8), nn.ReLU(), nn.Linear(8, CLASSES))
