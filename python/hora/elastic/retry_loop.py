@@ -13,6 +13,7 @@ from hora._internal.script_warnings import warn
 from hora.core.ops import count_collectives, initial_sequence_counters, save_sequence_counters
 from hora.diagnosis.elastic_stalls import elastic_stalls
 from hora.elastic.arrival import Setup
+from hora.elastic.reset_phase import Event, Phase, ResetPhase
 from hora.elastic.stages.replay import Replay, stages
 from hora.elastic.stages.signature import signature_of
 from hora.elastic.state import BaseState, jax_collectives, wait_for_device
@@ -149,7 +150,7 @@ class _Call:
     _first_sets: ClassVar[list[list[ProcessSet]]] = []
     _early_sets: ClassVar[list[list[ProcessSet]]] = []  # those before its first collective
     _has_setup_collectives = False  # the script has run a collective before its first call
-    _needs_reset = False  # a group has formed since the last sync, possibly in a skipped call
+    _callbacks: ClassVar[ResetPhase] = ResetPhase()  # they stay due after a skipped call
 
     def __init__(self, state: Recoverable, signature: str) -> None:
         self._state = state
@@ -158,8 +159,6 @@ class _Call:
         self._recorder = self._hooks._stage_recorder
         self._sets = registration_batches()
         self._started_stage: int | None = None  # the state has a commit of this stage
-        self._has_reset_first = False  # the callbacks have run in the current group
-        self._is_reset_collective = False  # they have run a collective
         if not (stages.index or stages.is_nested) or not detect.session.may_replace_ranks():
             _Call._first_sets = self._sets
             _Call._early_sets = registration_batches(before_collectives=True)
@@ -193,13 +192,13 @@ class _Call:
                     self._recorder.hold()
                 _form_new_group()
                 is_new_group = True
-                _Call._needs_reset = True
+                self._callbacks.advance(Event.NEW_GROUP)
                 if runtime.size() == first_size and runtime.rank() != first_rank:
                     _warn_of_new_rank(first_rank)
             stages.record(self._recorder, result)
             return result
         except BaseException:
-            _Call._needs_reset = False
+            self._callbacks.advance(Event.ERROR)
             raise
         finally:
             self._hooks._on_exit()
@@ -207,7 +206,6 @@ class _Call:
     def _meet_ranks(self, is_new_group: bool) -> Replay | None:
         """Waits until all ranks make this call."""
         elastic_stalls.is_admitting = is_new_group
-        self._has_reset_first = False
         replay = self._admit_new_ranks() if is_new_group else stages.catch_up(None)
         elastic_stalls.is_admitting = False
         if detect.is_elastic() and (is_new_group or not stages.is_nested):
@@ -240,15 +238,14 @@ class _Call:
     def _reset_first(self) -> None:
         """Runs the reset callbacks while new processes may still run their setup code."""
         repeats_setup = _Call._has_setup_collectives or not self._is_restored()
-        self._has_reset_first = True
         if not self._hooks._resumes_before_reset:
             self._start_stage()  # so that a further failure undoes the callbacks
         collectives = count_collectives()
         with initial_sequence_counters() if repeats_setup else nullcontext():
             self._hooks._reset_first(self._state.on_reset)
             wait_for_device()
-        self._is_reset_collective = count_collectives() > collectives
-        _Call._needs_reset = False
+        is_collective = count_collectives() > collectives
+        self._callbacks.advance(Event.EARLY_COLLECTIVE_RUN if is_collective else Event.EARLY_RUN)
         _add_missing(_Call._first_sets)
 
     def _skip(self, replay: Replay) -> Any:
@@ -259,10 +256,9 @@ class _Call:
         self._hooks._is_stale = False
         result = stages.skip(self._recorder, replay)
         # The final state of the call has replaced the effect of the reset callbacks.
-        if self._has_reset_first and not self._is_reset_collective:
-            _Call._needs_reset = True
-        elif self._has_reset_first and not replay.is_shared:
+        if self._callbacks.phase is Phase.RAN_EARLY_COLLECTIVE and not replay.is_shared:
             stages.is_stale = True  # this rank cannot run their collectives again alone
+        self._callbacks.advance(Event.SKIP)
         return result
 
     def _attempt(self, function: Callable[[], Any]) -> Any:
@@ -296,10 +292,11 @@ class _Call:
 
     def _synchronize(self) -> None:
         self._start_stage()
-        if _Call._needs_reset:
+        if self._callbacks.phase is Phase.DUE:
             self._state.on_reset()
         self._state.sync()
-        _Call._needs_reset = stages.is_stale = self._hooks._is_stale = False
+        self._callbacks.advance(Event.SYNC)
+        stages.is_stale = self._hooks._is_stale = False
         detect.session.on_state_synchronized()
 
 
