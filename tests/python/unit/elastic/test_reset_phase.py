@@ -1,7 +1,6 @@
 """The transitions that decide when the reset callbacks run."""
 
 import pytest
-
 from hora.elastic.reset_phase import Event, Phase, ResetPhase
 
 pytestmark = pytest.mark.torch_independent
