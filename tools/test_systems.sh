@@ -10,7 +10,7 @@
 #   oldest         Python 3.10, g++ 11 and PyTorch 2.6; then the basic Python tests
 #   uv             uv pip install from a git URL
 #   wheel          a wheel of `make wheels` in a conda environment
-#   newest-python  `make run` and `make test` in a conda environment with the newest Python
+#   newest-python  `make run` and the basic Python tests in a conda environment with the newest Python
 #
 # With SYSTEMS_FOLDER, the systems are kept in that folder, and a later run reuses their packages.
 # CMAKE_ARGS reaches every build.
@@ -128,7 +128,9 @@ system_newest-python() {
   make run
   .venv/bin/python --version | grep -F "Python $NEWEST_PYTHON."
   cat build/release.log
-  make test
+  # This system has the compiler of CI, so it does not repeat the C++ tests.
+  make install
+  PATH=$PWD/.venv/bin:$PATH tools/run_python_tests.sh basic
   test_installation "torch_operators plugin_cuda" .venv/bin/python
 }
 
