@@ -185,8 +185,10 @@ test-schedulers: $(INSTALL) ## As root, test all of Slurm's ways to end a job, a
 ci: ## Run .ci/run, the checks that every commit must pass (needs root)
 	.ci/run
 
-ci-full: ## Run ci and all other stages (needs root); STAGES="asan-ci fuzz" selects some stages
+ci-full: ## Run ci and all other stages, if their inputs have changed (needs root); STAGES="asan-ci fuzz" runs these
 	.ci/run $(or $(STAGES),--full)
+
+include tools/ci_stages.mk
 
 ##@ Other releases of PyTorch
 
@@ -197,38 +199,20 @@ test-versions: ## Test with the oldest and the newest PyTorch (3 GB each); RELEA
 test-newest: $(INSTALL) ## Run the basic and extended tiers on the newest PyTorch (3 GB), except the basic tests that use no PyTorch
 	for suite in basic extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
 
-test-newest-ci: install-conda-python ## Run the parts of test-newest that every commit must pass, on conda-forge's newest Python
-	PATH=$(CURDIR)/build/conda/venv/bin:$$PATH HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh ci
-
-test-newest-rest: $(INSTALL) ## Run the parts of test-newest that test-newest-ci omits
-	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh rest newest
-
 test-oldest: $(INSTALL) ## Run the tests marked torch_version on the oldest PyTorch that the backend supports
 	tools/run_python_tests.sh torch_version oldest
 
 test-oldest_api: $(INSTALL) ## Run the tests marked torch_api on the oldest PyTorch that hora.torch supports
 	tools/run_python_tests.sh torch_api oldest_api
 
-test-torch-version: $(INSTALL) ## Run the tests that depend on PyTorch's release and that test omits
-	tools/run_python_tests.sh torch_version
-
 install-newest-torch: $(SETUP) ## Install the newest PyTorch into build/torch/newest (3 GB)
 	tools/install_torch.sh newest
-
-install-conda-python: $(INSTALL) ## Install conda-forge's newest Python, the newest PyTorch and hora into build/conda
-	tools/install_conda_python.sh $(BUILD_OPTIONS)
 
 ##@ Other frameworks and systems
 
 test-ecosystem: $(INSTALL) ## Install and test the integrations: Lightning, Ray Train and others
 	tools/test_ecosystem.sh "$(VENV)" all
 	tools/test_ecosystem.sh "$(VENV)" oldest
-
-test-ecosystem-ci: $(INSTALL) ## Run one job each of Transformers, Lightning, Keras, TensorFlow, Ray and Spark (needs Java)
-	tools/test_ecosystem.sh "$(VENV)" basic
-
-install-ecosystem-ci: $(SETUP) ## Install the frameworks of test-ecosystem-ci
-	tools/test_ecosystem.sh "$(VENV)" install
 
 # Tests the packaging, so it compiles without optimization.
 test-install: SETTINGS := build-type=Debug \
@@ -248,16 +232,6 @@ test-arm: $(SETUP) ## Run the kernel tests for aarch64 under qemu (installs a cr
 
 test-cuda: $(INSTALL) ## Install PyTorch's CUDA build (3 GB) and test on simulated GPUs; HOROVOD=checkout adds its suite
 	tools/test_cuda.sh $(HOROVOD)
-
-test-cuda-ci: $(INSTALL) ## Run the parts of test-cuda that every commit must pass
-	tools/test_cuda.sh --ci
-
-test-cuda-rest: $(INSTALL) ## Run the parts of test-cuda that test-cuda-ci omits
-	tools/test_cuda.sh --rest
-
-build-cuda-simulator: install-newest-torch ## Build the simulated CUDA runtime for test-cuda
-	mkdir -p build/cuda/simulator
-	$(MAKE) -s -C tests/cuda_simulator
 
 # The GPU targets install nothing, and download nothing if the libraries are installed.
 build-gpu test-gpu bench-gpu: export HORA_PYTHON := $(HORA_PYTHON)
@@ -279,26 +253,10 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 	cmake --build --preset asan
 	ctest --preset asan
 
-# tests/cpp/labels.cmake defines the labels.
-asan-ci: build-asan-ci ## Run only the basic network and device tests of asan
-	ctest --preset asan -L asan-ci -LE extended
-
-build-asan-ci: $(SETUP) ## Build the tests of asan-ci
-	tools/configure_sanitizer.sh asan
-	cmake --build --preset asan --target \
-	  $(addsuffix _test,wire net control membership cuda parameter_server collectives engine)
-
 tsan: $(SETUP) ## Run the C++ tests under ThreadSanitizer
 	cmake --preset tsan
 	cmake --build --preset tsan
 	$(FIXED_LAYOUT) ctest --preset tsan
-
-tsan-ci: build-tsan-ci ## Run only the quick tests of the engine and the transport under ThreadSanitizer
-	$(FIXED_LAYOUT) ctest --preset tsan-ci -L tsan-ci
-
-build-tsan-ci: $(SETUP) ## Build the tests of tsan-ci
-	tools/configure_sanitizer.sh tsan-ci
-	cmake --build --preset tsan-ci --target engine_test net_test
 
 ##@ Random tests
 

@@ -10,6 +10,7 @@
 #   extended        the extended tier, and the repeats on other numbers of ranks and backends
 #   ci              the parts of basic and extended that `make ci` runs on the newest PyTorch
 #   rest            the other parts of these two, and the integrations that are installed
+#   manual          the files that read the manual: basic, and with RELEASE also extended
 #   torch_version   the tests with this marker. Without RELEASE, only those that basic omits
 #   torch_api       the tests with this marker
 # RELEASE is a folder of tools/torch_releases. The default is the PyTorch of the python on PATH.
@@ -211,6 +212,21 @@ run_extended_jobs() {
     --tier extended -m cpu_bound "${jobs[@]}"
 }
 
+run_manual() {
+  local -a tiers=(--tier basic ${release:+--tier extended}) unit on_ranks whole_jobs
+  mapfile -t unit < <(tools/list_manual_tests.sh tests/python/{unit,launch})
+  mapfile -t on_ranks < <(tools/list_manual_tests.sh "$folder")
+  mapfile -t whole_jobs < <(tools/list_manual_tests.sh tests/python/integration)
+  # shellcheck disable=SC2034  # used by name
+  local on_two_ranks=("${tiers[@]}" "${on_ranks[@]}") \
+    on_four_ranks=(-m "depends_on_size and not once" "${on_ranks[@]}")
+  run_here manual-unit -n "$cores" --maxprocesses 4 "${tiers[@]}" -m "$release_filter" "${unit[@]}"
+  run_over_memory manual-np2 2 on_two_ranks
+  if [ -n "$release" ]; then run_over_memory manual-np4 4 on_four_ranks; fi
+  run_here manual-jobs -n "$cores" --maxprocesses 4 --timeout 330 --dist loadfile "${tiers[@]}" \
+    "${whole_jobs[@]}"
+}
+
 # MARKER: runs the tests that have this marker. It continues after a failed part, to show all that a
 # release has broken.
 run_marked() {
@@ -253,9 +269,9 @@ use_release() {
 }
 
 case $suite in
-quick | basic | extended | ci | rest) run_suite=("run_$suite") ;;
+quick | basic | extended | ci | rest | manual) run_suite=("run_$suite") ;;
 torch_version | torch_api) run_suite=(run_marked "$suite") ;;
-*) echo "usage: $0 quick|basic|extended|ci|rest|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
+*) echo "usage: $0 quick|basic|extended|ci|rest|manual|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
 esac
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 if [ "$suite" = ci ]; then logs+=/ci; fi

@@ -2,17 +2,18 @@
 # Runs the integration tests with the third-party frameworks of tools/pins_ecosystem.txt. The
 # frameworks are installed in a separate environment that can import the packages of VENV.
 #
-# Usage: tools/test_ecosystem.sh VENV install|basic|all|oldest
+# Usage: tools/test_ecosystem.sh VENV install|basic|all|manual|oldest
 #   install no test; only installs the frameworks of basic
 #   basic   one job of each integration; a skipped test is a failure
 #   all     every test, and the unit and parallel tests that need a framework
+#   manual  the tests of all that read the manual
 #   oldest  the restart tests and one Keras job, with tools/pins_ecosystem_oldest.txt
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 python=$1/bin/python own=$1/ecosystem suite=$2
 pins=$(cat tools/pins_ecosystem.txt)
-if [ "$suite" != all ]; then # omit the unused packages that are slow to install or import
+if [[ $suite != all && $suite != manual ]]; then # omit the unused packages that are slow to install or import
   own=$1/ecosystem-small
   pins=$(grep -vE '^(datasets|deepspeed|dill|jax|kernels|kube|libclang|multiprocess|pandas|pyarrow|torchao|xxhash)' \
     <<<"$pins")
@@ -65,6 +66,10 @@ case $suite in
     "$own/bin/python" -m hora.launch -np 2 "$own/bin/python" -m pytest -p no:cacheprovider \
       tests/python/parallel/operations/test_arrays.py
     ;;
+  manual)
+    mapfile -t files < <(tools/list_manual_tests.sh "$tests")
+    run_tests "${files[@]}"
+    ;;
   oldest)
     oldest=$(realpath "$own")/oldest/site-packages # hora recognizes libraries by this folder name
     rm -rf "$oldest"
@@ -75,7 +80,7 @@ case $suite in
       "$tests/test_keras.py::test_ranks_match_single_process[tensorflow]"
     ;;
   *)
-    echo "usage: $0 VENV install|basic|all|oldest" >&2
+    echo "usage: $0 VENV install|basic|all|manual|oldest" >&2
     exit 2
     ;;
 esac

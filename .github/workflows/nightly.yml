@@ -1,4 +1,5 @@
-# The whole CI suite, .ci/run --full, on the default branch.
+# The whole CI suite, .ci/run --full, on the default branch. A new checkout has no records of earlier
+# runs, so all tests run.
 name: Nightly
 
 on:

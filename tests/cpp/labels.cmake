@@ -10,7 +10,7 @@
 #           breaks a connection through its descriptor, which ThreadSanitizer reports as a race.
 cmake_policy(VERSION 3.24)
 
-# build-asan-ci in the Makefile must build these folders.
+# build-asan-ci in tools/ci_stages.mk must build these folders.
 set(asan_sources
     control/*.cc cuda/*.cc membership/*.cc net/*.cc parameter_server/*.cc wire/*.cc
     collectives/device_*.cc collectives/nccl_*.cc collectives/network_backend_test.cc

@@ -1,4 +1,4 @@
-"""The tiers, the stages of .ci/run, and the check that the stages execute every test."""
+"""The tiers, the stages of .ci/run and their inputs, and the check that every test has passed."""
 
 import os
 import re
@@ -10,8 +10,20 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[4]
+sys.path.insert(0, str(ROOT / "tools"))
+
+import stage_inputs  # noqa: E402
 
 pytestmark = pytest.mark.torch_independent
+
+RECORDS = Path("build/test-records")
+PREPARATIONS = {"setup", "install", "install-ecosystem-ci", "build-cuda-simulator", "build-tsan-ci"}
+SOURCE_CHECKS = {"docs", "check-sources"}
+MANUAL_STAGES = {"test-manual", "test-manual-rest"}
+RELEASE_STAGES = {"test-slow", "test-ecosystem", "test-systems"}
+CPP_STAGES = {"check-locks", "tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm"}
+*STAGES, _ = subprocess.check_output([ROOT / ".ci/run", "--list"], text=True).split()
+CODE_STAGES = set(STAGES) - MANUAL_STAGES
 
 TIERED = """
 import pytest
@@ -47,8 +59,9 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for folder in (".ci", "tools", "tests", "bin"):
         os.mkdir(folder)
-    for name in (".ci/run", "tools/check_executed.py", "conftest.py"):
+    for name in (".ci/run", "tools/check_executed.py", "tools/stage_inputs.py", "conftest.py"):
         shutil.copy(ROOT / name, name)
+    Path(".gitignore").write_text("/build\n/targets\n__pycache__\n")
     Path("tools/allowed_skips.txt").write_text("# Hardware\n\n: needs a GPU$\n")
     Path("bin/make").write_text('#!/bin/sh\necho "$1" >>targets\n[ "$1" != "$FAILING" ]\n')
     Path("bin/make").chmod(0o755)
@@ -70,15 +83,40 @@ def run(*argv, code=0, **variables):
 
 def run_pytest(stage, *options):
     """Returns the names of the tests that have passed."""
-    output = run(sys.executable, "-m", "pytest", "-rp", *options, TEST_RECORDS=stage)
+    output = run(sys.executable, "-m", "pytest", "-rp", *options, TEST_RECORDS=RECORDS / stage)
+    record_pass(stage)
     return re.findall(r"PASSED \S+::(\S+)", output)
 
 
 def unexecuted(*stages, code=1):
-    for stage in stages:
-        Path(stage, "passed").write_text("1\n")
-    output = run(sys.executable, "tools/check_executed.py", ".", "1", *stages, code=code)
+    output = run(sys.executable, "tools/check_executed.py", RECORDS, *stages, code=code)
     return dict(re.findall(r"no stage has executed (\S+): (.*)", output))
+
+
+def write(name, text="changed"):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text(text)
+    stage_inputs.read_sources.cache_clear()
+
+
+def record_pass(*stages):
+    stage_inputs.read_sources.cache_clear()
+    for stage in stages:
+        (RECORDS / stage).mkdir(parents=True, exist_ok=True)
+        stage_inputs.start(RECORDS, stage)
+        stage_inputs.finish(RECORDS, stage)
+
+
+def due_stages():
+    stage_inputs.read_sources.cache_clear()
+    return {stage for stage in STAGES if stage_inputs.reason_to_run(RECORDS, stage)}
+
+
+def made_by(*arguments):
+    """Returns the stages that .ci/run has made, and its output."""
+    Path("targets").unlink(missing_ok=True)
+    output = run(".ci/run", *arguments)
+    return set(Path("targets").read_text().split()) - PREPARATIONS, output
 
 
 def test_nearest_marker_selects_the_tier_and_the_tiers_execute_all_tests():
@@ -106,31 +144,135 @@ def test_check_reports_skipped_tests_and_files_that_no_stage_collects():
     assert unexecuted("a", "b") == java
 
 
+def test_check_omits_the_removed_tests_of_a_stage_that_was_not_repeated():
+    write("tests/test_a.py", "def test_old(): pass\ndef test_kept(): pass\ndef test_a(): pass")
+    write("tests/test_b.py", "def test_b(): pass")
+    run_pytest("a", "-k", "test_a and not old and not kept")
+    write("tests/test_a.py", "def test_new(): pass\ndef test_kept(): pass\ndef test_a(): pass")
+    os.remove("tests/test_b.py")
+    run_pytest("b", "-k", "test_new")
+    assert unexecuted("a", "b") == {"tests/test_a.py::test_kept": "not selected"}
+
+
 @pytest.mark.skipif(not shutil.which("ctest"), reason="needs ctest")
 def test_check_reports_skipped_and_disabled_cpp_tests(tmp_path):
     Path("CTestTestfile.cmake").write_text(CTEST)
-    os.mkdir("a")
-    run("ctest", "--output-junit", tmp_path / "a/cpp.xml")
+    record_pass("a")
+    run("ctest", "--output-junit", tmp_path / RECORDS / "a/cpp.xml")
     assert unexecuted("a") == {"a/A.Gloo": "needs Gloo", "a/A.Off": "disabled"}
 
 
-def test_full_run_makes_each_stage_once():
-    *stages, _ = run(".ci/run", "--list").split()
+def test_full_run_makes_each_stage_once_and_then_only_those_with_changed_inputs():
     run(".ci/run", "--full")
     made = Path("targets").read_text().split()
-    targets = re.findall(r"(?m)^([\w-]+):.*## ", (ROOT / "Makefile").read_text())
-    assert len(made) == len(set(made))
-    assert set(stages) <= set(made) <= set(targets)
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "tools/ci_stages.mk").read_text()
+    assert sorted(made) == sorted(CODE_STAGES | PREPARATIONS)
+    assert {*made, *STAGES} <= set(re.findall(r"(?m)^([\w-]+):", rules))
+    write("CHANGELOG.md")
+    made, output = made_by("--full")
+    assert made == SOURCE_CHECKS | MANUAL_STAGES
+    assert "skipped fuzz, because it has passed on the same inputs" in output
+    assert "running docs, because its inputs have changed since it passed: CHANGELOG.md" in output
 
 
-def test_separate_stages_must_all_pass_on_the_current_sources():
-    *stages, check = run(".ci/run", "--list").split()
-    run(".ci/run", *stages)
+def test_passed_stages_run_again_if_they_are_named_or_forced():
+    record_pass(*STAGES)
+    assert made_by("fuzz", "test-manual")[0] == {"fuzz", "test-manual"}
+    assert made_by("--force")[0] == set(STAGES[: STAGES.index("test-manual")])
+    assert due_stages() == set()
+
+
+def test_separate_stages_must_all_pass_on_their_current_inputs():
+    record_pass(*STAGES)
     run(".ci/run", "fuzz", FAILING="fuzz", code=1)
-    assert re.findall(r"stage (\S+) has not", run(".ci/run", check, code=1)) == ["fuzz"]
-    run(".ci/run", "fuzz", check)
-    Path("conftest.py").write_text("")
-    assert run(".ci/run", check, code=1).count("on other sources") == len(stages)
+    assert re.findall(r"stage (\S+) must run", run(".ci/run", "check-executed", code=1)) == ["fuzz"]
+    run(".ci/run", "fuzz", "check-executed")
+    write("Makefile")
+    output = run(".ci/run", "check-executed", code=1)
+    assert set(re.findall(r"stage (\S+) must run.* passed: Makefile", output)) == CODE_STAGES
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("docs/guides/training.md", SOURCE_CHECKS | MANUAL_STAGES),
+        ("tools/allowed_skips.txt", SOURCE_CHECKS | {"test"}),
+        ("tests/cpp/net/a_test.cc", SOURCE_CHECKS | CPP_STAGES | {"test"}),
+        ("python/hora/torch/wrap.py", CODE_STAGES - CPP_STAGES - RELEASE_STAGES),
+        ("python/hora/keras/a.py", CODE_STAGES - CPP_STAGES - {"test-slow", "test-systems"}),
+        ("csrc/hora/net/a.cc", CODE_STAGES - {"test-slow", "test-ecosystem"}),
+        ("csrc/hora/kernels/a.cc", CODE_STAGES - {"test-ecosystem"}),
+        ("python/hora/version.py", CODE_STAGES),
+        ("new_folder/a.md", CODE_STAGES),
+    ],
+)
+def test_untracked_file_affects_the_stages_that_do_not_ignore_it(name, expected):
+    record_pass(*CODE_STAGES)
+    write(name)
+    assert due_stages() == expected
+
+
+def test_only_test_files_of_the_full_tier_affect_the_slow_tests():
+    record_pass("test-slow")
+    write("tests/python/parallel/test_a.py", "def test_a(): pass")
+    assert "test-slow" not in due_stages()
+    write("tests/python/parallel/test_a.py", TIERED)
+    assert "test-slow" in due_stages()
+
+
+@pytest.mark.parametrize("has_repository", [True, False])
+@pytest.mark.parametrize(
+    "command",
+    ["echo >>conftest.py", "rm conftest.py", "mv conftest.py a.py", "chmod +x conftest.py"],
+)
+def test_uncommitted_change_repeats_the_stage(command, has_repository):
+    if not has_repository:
+        shutil.rmtree(".git")
+    record_pass("test")
+    write("build/output")
+    assert "test" not in due_stages()
+    run("sh", "-c", command)
+    assert "test" in due_stages()
+
+
+def test_other_compiler_repeats_the_stages(monkeypatch):
+    record_pass(*STAGES)
+    monkeypatch.setenv("CXX", "other++")
+    assert due_stages() == CODE_STAGES
+
+
+def test_commit_repeats_the_stage_that_tests_the_last_commit():
+    record_pass(*STAGES)
+    run("git", "add", "tools")
+    run("git", "-c", "user.name=a", "-c", "user.email=a@b", "commit", "--no-gpg-sign", "-nm", "a")
+    assert due_stages() == {"test-systems"}
+
+
+def test_stage_has_passed_on_neither_version_of_a_file_that_changes_meanwhile():
+    write("a.cc", "before")
+    write("bin/make", '#!/bin/sh\n[ "$1" != fuzz ] || echo after >a.cc\n')
+    run(".ci/run", "fuzz")
+    assert "fuzz" in due_stages()
+    write("a.cc", "before")
+    assert "fuzz" in due_stages()
+
+
+def test_stage_runs_without_a_record_if_git_fails():
+    record_pass(*STAGES)
+    write("bin/git", "#!/bin/sh\nexit 1\n")
+    Path("bin/git").chmod(0o755)
+    made, output = made_by()
+    assert {"docs", "test", "tsan-ci"} <= made
+    assert "cannot record the inputs of test," in output
+    assert not (RECORDS / "test/passed").exists()
+
+
+def test_ignored_patterns_match_files_of_the_repository():
+    patterns = {each for group in stage_inputs.IGNORED.values() for each in group}
+    assert set(stage_inputs.IGNORED) == CODE_STAGES - SOURCE_CHECKS
+    for pattern in patterns:
+        glob = pattern.removeprefix("!").replace("/*/", "/**/").replace("/*.py", "/**/*.py")
+        assert any(ROOT.glob(glob)), pattern
 
 
 @pytest.mark.parametrize(
