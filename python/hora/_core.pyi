@@ -827,10 +827,20 @@ class Vote:
     def wait(self) -> bytes: ...
 
 class GradientRecords:
-    """Detects changes to an optimizer's gradients by their identity and their version counter."""
+    """Answers questions about all gradients of an optimizer. See ``gradient_records.h``."""
 
     def holds(self, groups: Any) -> bool: ...  # whether the param_groups match ours, in order
     def frozen(self) -> list[int]: ...  # the parameters that do not require grad
+    def present(self) -> list[int]: ...  # the parameters that have a gradient
+    def gpu_signature(self, omitted: Sequence[int], lazy: type) -> list[Any]: ...
+    def checksum(
+        self, names: list[str], of_gradient: Callable[[Any], int]
+    ) -> tuple[int, list[int]]:
+        """Returns the checksum of the CPU gradients, and the indices of the other gradients."""
+    def assigned(self, includes_modified: bool) -> list[int]:
+        """Returns the gradients that exist, and have been replaced since ``remember``."""
+    def watch(self, indices: Sequence[int]) -> None: ...  # replaces the watched gradients
+    def freed(self) -> list[int]: ...  # the watched gradients that their parameters no longer have
     def find_modified(self) -> int | None: ...  # a gradient that has changed since its hook
     def remember(self) -> None: ...  # records the identity and the version of every gradient
     def changes(self, accumulated: int | None = None) -> list[tuple[int, bool]]:
@@ -855,12 +865,20 @@ class GradientSender:
         self,
         records: GradientRecords,
         options: Options,
+        *,
         checksum: Callable[[Any], int],
-        has_aliases: Callable[[Any], bool],
+        use_count: Callable[[int], int],
         clone_all: Callable[[list[Any]], list[Any]],
         copy_all: Callable[[list[Any], list[Any]], None],
+        multiply_all: Callable[[list[Any], float], object],
+        zero_all: Callable[[list[Any]], object],
         defer_copy: Callable[[Any, CopyTask], bool],
     ) -> None: ...
+    def set_weighted(self, is_weighted: bool) -> None: ...  # if so, it submits only with a factor
+    def set_factor(self, factor: float | None) -> None: ...  # multiplies weighted gradients
+    def multiplied(self, indices: Sequence[int] | None) -> list[Any]:
+        """Returns aliases of those of these gradients, or of all, that it has multiplied."""
+    def sent(self) -> list[int]: ...
     def set_route(self, index: int, key: str, is_direct: bool, overlap: Overlap) -> None: ...
     def send_remaining(self) -> bool:
         """Submits the plain gradients. Returns False if the caller must submit others."""
@@ -894,13 +912,18 @@ class GradientCollector:
         on_ready: Callable[[int], None],
         on_further_pass: Callable[[int], None],
         on_foreign: Callable[[int], None],
+        on_unknown_pass: Callable[[], None] | None,
+        is_last_hook: Callable[[int], bool] | None,
     ) -> None: ...
     def configure(
         self,
         passes: int,
         counts_passes: bool,
         on_gradient: Callable[[int], None] | None,
+        on_every_pass: Callable[[int], None] | None,
     ) -> None: ...
+    def open_pass(self, may_send: bool) -> None: ...
+    def close_pass(self) -> list[int]: ...  # returns the gradients that the pass has accumulated
     def set_parameter(self, index: int, parameter: Any) -> None: ...  # replaces or appends it
     def set_view(self, index: int, view: Any) -> None: ...  # stores its gradients in ``view``
     def hook(self, index: int) -> Callable[[Any], None]:

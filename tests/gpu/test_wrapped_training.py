@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import gc
 import warnings
 
 import pytest
 import torch
 from hora.torch.loader.draw_check import DrawCheck
-from support.training import converted_script, wrapped_loops
+from support.training import converted_script, steady_steps, wrapped_loops
 from support.training.training_loops import COUNT
 
 
 def test_random_loops_equal_one_process(hvd):
     with torch.device("cuda"):
         wrapped_loops.check_seeds(COUNT // 40)
+
+
+@pytest.mark.parametrize("loop", ["no_sync", "clipping", "weights", "scaler_step"])
+def test_steady_step_has_two_votes_and_runs_no_python_code_per_gradient(hvd, loop):
+    gc.collect()  # the optimizers of earlier tests would add work
+    with torch.device("cuda"):
+        small, large = (steady_steps.python_lines(loop, blocks) for blocks in (2, 4))
+        assert not large - small
+        assert steady_steps.votes(loop) == 2
 
 
 @pytest.mark.depends_on_size

@@ -30,6 +30,12 @@ void BindRecords(py::module_& module) {
       .def(py::init())
       .def("holds", &GradientRecords::Holds)
       .def("frozen", &GradientRecords::Frozen)
+      .def("present", &GradientRecords::Present)
+      .def("gpu_signature", &GradientRecords::GpuSignature)
+      .def("checksum", &GradientRecords::Checksum)
+      .def("assigned", &GradientRecords::Assigned, py::arg("includes_modified"))
+      .def("watch", &GradientRecords::Watch)
+      .def("freed", &GradientRecords::Freed)
       .def("find_modified", &GradientRecords::FindModified)
       .def("remember", &GradientRecords::Remember)
       .def("changes", &GradientRecords::Changes, py::arg("accumulated") = py::none());
@@ -43,18 +49,22 @@ void BindSender(py::module_& module) {
       .value("COPY", Overlap::kCopy)
       .value("IN_PLACE", Overlap::kInPlace);
   const auto make = [](std::shared_ptr<GradientRecords> records, py::handle options,
-                       py::object checksum, py::object has_aliases, py::object clone_all,
-                       py::object copy_all, py::object defer_copy) {
+                       const py::kwargs& queries) {
     return std::make_shared<GradientSender>(std::move(records), OptionsOf(options),
-                                            GradientQueries{.checksum = std::move(checksum),
-                                                            .has_aliases = std::move(has_aliases),
-                                                            .clone_all = std::move(clone_all),
-                                                            .copy_all = std::move(copy_all),
-                                                            .defer_copy = std::move(defer_copy)});
+                                            GradientQueries{.checksum = queries["checksum"],
+                                                            .use_count = queries["use_count"],
+                                                            .clone_all = queries["clone_all"],
+                                                            .copy_all = queries["copy_all"],
+                                                            .multiply_all = queries["multiply_all"],
+                                                            .zero_all = queries["zero_all"],
+                                                            .defer_copy = queries["defer_copy"]});
   };
   py::class_<GradientSender, std::shared_ptr<GradientSender>>(module, "GradientSender")
-      .def(py::init(make), py::arg("records"), py::arg("options"), py::arg("checksum"),
-           py::arg("has_aliases"), py::arg("clone_all"), py::arg("copy_all"), py::arg("defer_copy"))
+      .def(py::init(make), py::arg("records"), py::arg("options"))
+      .def("set_weighted", &GradientSender::SetWeighted)
+      .def("set_factor", &GradientSender::SetFactor)
+      .def("sent", &GradientSender::Sent)
+      .def("multiplied", &GradientSender::Multiplied)
       .def("set_buckets", &GradientSender::SetBuckets)
       .def("set_route", &GradientSender::SetRoute)
       .def("send_remaining", &GradientSender::SendRemaining)
@@ -71,28 +81,30 @@ void BindSender(py::module_& module) {
 
 void BindCollector(py::module_& module) {
   const auto make = [](std::shared_ptr<GradientRecords> records,
-                       std::shared_ptr<GradientSender> sender, py::object on_first_pass,
-                       py::object on_first_ready, py::object on_ready, py::object on_further_pass,
-                       py::object on_foreign) {
+                       std::shared_ptr<GradientSender> sender, const py::kwargs& callbacks) {
     return std::make_shared<GradientCollector>(
         std::move(records), std::move(sender),
-        CollectorCallbacks{.on_first_pass = std::move(on_first_pass),
-                           .on_first_ready = std::move(on_first_ready),
-                           .on_ready = std::move(on_ready),
-                           .on_further_pass = std::move(on_further_pass),
-                           .on_foreign = std::move(on_foreign)});
+        CollectorCallbacks{.on_first_pass = callbacks["on_first_pass"],
+                           .on_first_ready = callbacks["on_first_ready"],
+                           .on_ready = callbacks["on_ready"],
+                           .on_further_pass = callbacks["on_further_pass"],
+                           .on_foreign = callbacks["on_foreign"],
+                           .on_unknown_pass = callbacks["on_unknown_pass"],
+                           .is_last_hook = callbacks["is_last_hook"]});
   };
   const auto configure = [](GradientCollector& collector, int passes, bool counts_passes,
-                            py::object on_gradient) {
-    collector.Configure(
-        {.passes = passes, .counts_passes = counts_passes, .on_gradient = std::move(on_gradient)});
+                            py::object on_gradient, py::object on_every_pass) {
+    collector.Configure({.passes = passes,
+                         .counts_passes = counts_passes,
+                         .on_gradient = std::move(on_gradient),
+                         .on_every_pass = std::move(on_every_pass)});
   };
   py::class_<GradientCollector, std::shared_ptr<GradientCollector>>(module, "GradientCollector")
-      .def(py::init(make), py::arg("records"), py::arg("sender"), py::arg("on_first_pass"),
-           py::arg("on_first_ready"), py::arg("on_ready"), py::arg("on_further_pass"),
-           py::arg("on_foreign"))
+      .def(py::init(make), py::arg("records"), py::arg("sender"))
       .def("configure", configure, py::arg("passes"), py::arg("counts_passes"),
-           py::arg("on_gradient"))
+           py::arg("on_gradient"), py::arg("on_every_pass"))
+      .def("open_pass", &GradientCollector::OpenPass, py::arg("may_send"))
+      .def("close_pass", &GradientCollector::ClosePass)
       .def("set_parameter", &GradientCollector::SetParameter)
       .def("set_view", &GradientCollector::SetView)
       .def("hook", &MakeHook)

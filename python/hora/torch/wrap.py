@@ -82,15 +82,16 @@ def wrap_optimizer(
     else:
         named |= _parameters_outside(optimizer, named.values())
         wrapped = BackwardReducingOptimizer(optimizer, named.items(), **options)
+    passes = wrapped._passes
     if average_running_stats:
-        wrapped._statistics = RunningStatistics.of(model)
+        passes.statistics = RunningStatistics.of(model)
     process_set = wrapped.process_set
     if not process_set.included():
         return wrapped
     held = set(distinct_parameters(optimizer))
-    wrapped._extra.other_parameters = {name: p for name, p in named.items() if p not in held}
-    rounds.register(wrapped)
-    watch_steps(model, wrapped)
+    passes.extra.other_parameters = {name: p for name, p in named.items() if p not in held}
+    rounds.register(passes)
+    watch_steps(model, passes)
     tensors = named | dict(model.named_buffers())
     stages.run_if_together(partial(_broadcast_state, optimizer, tensors, process_set), process_set)
     for path, module in model.named_modules():
@@ -98,7 +99,7 @@ def wrap_optimizer(
             _BroadcastOnFirstUse(module, path, process_set)
     if process_set.size() != 1 and any(isinstance(m, nn.SyncBatchNorm) for m in model.modules()):
         # The script may still convert or freeze the layers, or create the process group.
-        wrapped._first_step_check = partial(warn_of_local_layers, model)
+        passes.first_step_check = partial(warn_of_local_layers, model)
     wrapped._step_guard.require_use(wrapped._reducer.hooked_parameters)
     return wrapped
 

@@ -44,6 +44,38 @@ bool IsSparse(py::handle tensor) {
   return Attribute(tensor, kIsSparse).ptr() != Py_False;
 }
 
+bool IsOnCpu(py::handle tensor) {
+  static PyObject* const kIsCpu = Name("is_cpu");
+  return Attribute(tensor, kIsCpu).ptr() != Py_False;
+}
+
+bool IsOnGpu(py::handle tensor) {
+  static PyObject* const kIsCuda = Name("is_cuda");
+  return Attribute(tensor, kIsCuda).ptr() != Py_False;
+}
+
+bool HasAliases(py::handle tensor, const GradientQueries& queries) {
+  static PyObject* const kUntypedStorage = Name("untyped_storage");
+  static PyObject* const kAddress = Name("_cdata");
+  // This object holds one reference, and the tensor another.
+  const py::object storage = StealOrRaise(PyObject_CallMethodNoArgs(tensor.ptr(), kUntypedStorage));
+  const py::object address = Attribute(storage, kAddress);
+  return StealOrRaise(PyObject_CallOneArg(queries.use_count.ptr(), address.ptr())).cast<long>() > 2;
+}
+
+py::object GradientDTypeOf(py::handle parameter) {
+  static PyObject* const kGradDType = Name("grad_dtype");
+  static PyObject* const kDType = Name("dtype");
+  py::object declared = py::getattr(parameter, kGradDType, py::none());
+  return declared.is_none() ? Attribute(parameter, kDType) : declared;
+}
+
+bool HasSingleHook(py::handle parameter) {
+  static PyObject* const kHooks = Name("_post_accumulate_grad_hooks");
+  const py::object hooks = Attribute(parameter, kHooks);
+  return PyDict_Check(hooks.ptr()) && PyDict_Size(hooks.ptr()) == 1;
+}
+
 py::object AliasOf(py::handle tensor) {
   static PyObject* const kData = Name("data");
   return Attribute(tensor, kData);

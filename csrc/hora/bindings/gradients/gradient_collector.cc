@@ -36,10 +36,41 @@ void GradientCollector::SetView(std::size_t index, py::object view) {
   if (PassesLeft(index) == 0 && !sender_->IsSent(index)) MoveIntoView(index);
 }
 
+void GradientCollector::OpenPass(bool may_send) {
+  is_pass_open_ = true;
+  may_pass_send_ = may_send;
+}
+
+std::vector<std::size_t> GradientCollector::ClosePass() {
+  is_pass_open_ = may_pass_send_ = false;
+  for (const std::size_t index : in_pass_) slots_[index].is_in_pass = false;
+  return std::exchange(in_pass_, {});
+}
+
 void GradientCollector::OnGradient(std::size_t index) {
+  if (callbacks_.on_unknown_pass.is_none()) {
+    Count(index, settings_.counts_passes, /*may_begin_pass=*/true);
+    return;
+  }
+  if (!is_pass_open_) callbacks_.on_unknown_pass();
+  if (std::exchange(slots_.at(index).is_in_pass, true)) return;
+  in_pass_.push_back(index);
+  Count(index, settings_.counts_passes && MaySend(index), /*may_begin_pass=*/in_pass_.size() == 1);
+}
+
+bool GradientCollector::MaySend(std::size_t index) const {
+  if (!may_pass_send_) return false;
+  const py::object& parameter = records_->parameter(index);
+  const py::object gradient = GradientOf(parameter);
+  if (gradient.is_none() || IsSparse(gradient) || RequiresGrad(gradient)) return false;
+  return HasSingleHook(parameter) || callbacks_.is_last_hook(index).ptr() == Py_True;
+}
+
+void GradientCollector::Count(std::size_t index, bool counts_pass, bool may_begin_pass) {
   if (!std::exchange(has_pass_, true)) callbacks_.on_first_pass(index);
   const bool was_ready = PassesLeft(index) == 0;
   if (was_ready) callbacks_.on_further_pass(index);
+  if (may_begin_pass && !settings_.on_every_pass.is_none()) settings_.on_every_pass(index);
   if (!settings_.on_gradient.is_none()) settings_.on_gradient(index);
   Slot& slot = slots_.at(index);
   const bool is_in_view = slot.view && MoveIntoView(index);
@@ -47,7 +78,7 @@ void GradientCollector::OnGradient(std::size_t index) {
     records_->RecordFurtherPass(index);
     return;
   }
-  if (settings_.counts_passes) ++slot.passes;
+  if (counts_pass) ++slot.passes;
   py::object gradient = GradientOf(records_->parameter(index));
   if (PassesLeft(index) > 0 || gradient.is_none()) {
     records_->RecordIncomplete(index);

@@ -1,8 +1,12 @@
 #include "hora/bindings/gradients/gradient_records.h"
 
 #include <algorithm>
+#include <span>
+#include <string_view>
 
 #include "hora/bindings/gradients/gradient_access.h"
+#include "hora/bindings/tensor/tensor_access.h"
+#include "hora/kernels/crc32c.h"
 
 namespace hora::bindings {
 namespace {
@@ -19,6 +23,7 @@ bool SharesStorage(py::handle first, py::handle second) {
 void GradientRecords::SetParameter(std::size_t index, py::object parameter) {
   if (index == slots_.size()) slots_.emplace_back();
   slots_.at(index).parameter = std::move(parameter);
+  ++slots_[index].revision;
   Release(index);
 }
 
@@ -36,12 +41,57 @@ bool GradientRecords::Holds(py::handle groups) const {
   return next == slots_.end();
 }
 
-std::vector<std::size_t> GradientRecords::Frozen() const {
-  std::vector<std::size_t> frozen;
+GradientRecords::Indices GradientRecords::Frozen() const {
+  Indices frozen;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     if (!RequiresGrad(slots_[index].parameter)) frozen.push_back(index);
   }
   return frozen;
+}
+
+GradientRecords::Indices GradientRecords::Present() const {
+  Indices present;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    if (!GradientOf(slots_[index].parameter).is_none()) present.push_back(index);
+  }
+  return present;
+}
+
+py::list GradientRecords::GpuSignature(const Indices& omitted, const py::type& lazy) const {
+  py::list signature;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    const py::object& parameter = slots_[index].parameter;
+    if (!IsOnGpu(parameter) || std::ranges::binary_search(omitted, index)) continue;
+    const bool requires_grad = RequiresGrad(parameter);
+    if (!requires_grad && GradientOf(parameter).is_none()) continue;
+    if (PyObject_TypeCheck(parameter.ptr(), reinterpret_cast<PyTypeObject*>(lazy.ptr()))) continue;
+    signature.append(py::make_tuple(index, slots_[index].revision, requires_grad,
+                                    GradientDTypeOf(parameter), parameter.attr("numel")()));
+  }
+  return signature;
+}
+
+std::pair<std::uint32_t, GradientRecords::Indices> GradientRecords::Checksum(
+    const py::list& names, const py::object& of_gradient) const {
+  std::uint32_t sum = 0;
+  Indices elsewhere;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    const py::object gradient = GradientOf(slots_[index].parameter);
+    if (gradient.is_none()) continue;
+    if (!IsOnCpu(gradient)) {
+      elsewhere.push_back(index);
+      continue;
+    }
+    TensorView memory;
+    const std::uint32_t values = ReadTensor(gradient, memory)
+                                     ? Crc32c(memory.bytes())
+                                     : of_gradient(gradient).cast<std::uint32_t>();
+    const auto name = names[index].cast<std::string_view>();
+    // An odd factor preserves every difference of the values.
+    const std::uint32_t odd_factor = Crc32c(std::as_bytes(std::span(name))) | 1;
+    sum += (values + 1) * odd_factor;
+  }
+  return {sum, std::move(elsewhere)};
 }
 
 void GradientRecords::RecordIncomplete(std::size_t index) {
@@ -112,11 +162,38 @@ std::vector<std::pair<std::size_t, bool>> GradientRecords::Changes(
   return changes;
 }
 
+GradientRecords::Indices GradientRecords::Assigned(bool includes_modified) const {
+  Indices assigned;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    const Change change = ChangeOf(slots_[index]);
+    const bool counts = includes_modified ? change != Change::kNone : change == Change::kReplaced;
+    if (counts && !GradientOf(slots_[index].parameter).is_none()) assigned.push_back(index);
+  }
+  return assigned;
+}
+
+void GradientRecords::Watch(const Indices& indices) {
+  watched_.clear();
+  for (const std::size_t index : indices) {
+    watched_.emplace_back(index, py::weakref(py::handle(GradientOf(parameter(index)))));
+  }
+}
+
+GradientRecords::Indices GradientRecords::Freed() const {
+  Indices freed;
+  for (const auto& [index, reference] : watched_) {
+    const py::object gradient = GradientOf(parameter(index));
+    if (gradient.is_none() || !reference().is(gradient)) freed.push_back(index);
+  }
+  return freed;
+}
+
 void GradientRecords::RememberOne(Slot& slot) {
   const py::object gradient = GradientOf(slot.parameter);
-  slot.remembered = {};
-  if (gradient.is_none()) return;
-  slot.remembered = {py::weakref(py::handle(gradient)), VersionOf(gradient)};
+  // Python reuses the old weak reference if the gradient is the same.
+  slot.remembered = gradient.is_none()
+                        ? Record{}
+                        : Record{py::weakref(py::handle(gradient)), VersionOf(gradient)};
 }
 
 GradientRecords::Change GradientRecords::ChangeOf(const Slot& slot, long expected_writes) {

@@ -1,9 +1,10 @@
-// Detects changes to an optimizer's gradients by their identity and their version counter.
+// Answers questions about all gradients of an optimizer, so that Python need not loop over them.
 #pragma once
 
 #include <pybind11/pybind11.h>
 
 #include <cstddef>
+#include <cstdint>
 #include <deque>
 #include <optional>
 #include <utility>
@@ -11,17 +12,31 @@
 
 namespace hora::bindings {
 
-// Holds the parameters, and each ready gradient until Release or Reset. A write through `.data` or
-// NumPy changes no version counter, so this class misses it. All methods require the GIL.
+// Holds the parameters, and each ready gradient until Release or Reset. It detects changes by the
+// identity and the version counter of a gradient. A write through `.data` or NumPy changes neither,
+// so only Checksum shows it. All methods require the GIL.
 class GradientRecords {
  public:
+  using Indices = std::vector<std::size_t>;
+
   // Replaces the parameter at `index`, or appends it if `index` is size().
   void SetParameter(std::size_t index, pybind11::object parameter);
   const pybind11::object& parameter(std::size_t index) const { return slots_.at(index).parameter; }
   std::size_t size() const { return slots_.size(); }
   // Returns true if an optimizer's `param_groups` contain exactly these parameters, in order.
   bool Holds(pybind11::handle groups) const;
-  std::vector<std::size_t> Frozen() const;  // the parameters that do not require grad
+  Indices Frozen() const;   // the parameters that do not require grad
+  Indices Present() const;  // the parameters that have a gradient
+  // Returns five values for each GPU parameter with a gradient to reduce: its index, how often it
+  // was replaced, whether it requires grad, and the gradient's dtype and size. It omits the sorted
+  // indices `omitted`, and the instances of the class `lazy`.
+  pybind11::list GpuSignature(const Indices& omitted, const pybind11::type& lazy) const;
+
+  // Returns 32 bits that depend on the values and the `names` of the CPU gradients, but not on
+  // their order or layout, and the indices of the gradients on other devices. `of_gradient` returns
+  // the CRC-32C of a gradient that is not row-major.
+  std::pair<std::uint32_t, Indices> Checksum(const pybind11::list& names,
+                                             const pybind11::object& of_gradient) const;
 
   // Records a gradient that awaits more backward passes.
   void RecordIncomplete(std::size_t index);
@@ -44,6 +59,13 @@ class GradientRecords {
   // Returns (index, is another tensor) for each gradient that has changed since Remember.
   // One modification of the gradient `accumulated`, whose hook is running, does not count.
   std::vector<std::pair<std::size_t, bool>> Changes(std::optional<std::size_t> accumulated) const;
+  // Returns the gradients that exist, and have been replaced since Remember or, if
+  // `includes_modified`, changed in any way.
+  Indices Assigned(bool includes_modified) const;
+
+  // Replaces the watched gradients, without keeping them alive.
+  void Watch(const Indices& indices);
+  Indices Freed() const;  // the watched gradients that their parameters no longer have
 
  private:
   enum class Change { kNone, kModified, kReplaced };
@@ -55,6 +77,7 @@ class GradientRecords {
 
   struct Slot {
     pybind11::object parameter;
+    std::size_t revision = 0;
     Record ready;
     bool is_in_view = false;
     std::size_t further_passes = 0;  // the value of further_passes_ when it became ready
@@ -65,6 +88,7 @@ class GradientRecords {
   static Change ChangeOf(const Slot& slot, long expected_writes = 0);  // since RememberOne
 
   std::deque<Slot> slots_;
+  std::vector<std::pair<std::size_t, pybind11::weakref>> watched_;
   std::optional<std::size_t> incomplete_;  // the last slot with a pass, unless that made it ready
   std::size_t further_passes_ = 0;         // the calls of RecordFurtherPass
 };

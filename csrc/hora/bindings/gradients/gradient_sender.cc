@@ -134,6 +134,24 @@ void GradientSender::Separate(const std::vector<std::shared_ptr<GradientRecords>
   }
 }
 
+GradientSender::Indices GradientSender::Sent() const {
+  Indices sent;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    if (IsSent(index)) sent.push_back(index);
+  }
+  return sent;
+}
+
+py::list GradientSender::Multiplied(const std::optional<Indices>& indices) const {
+  py::list aliases;
+  for (const std::size_t index : indices ? *indices : Sent()) {
+    if (!slots_.at(index).flight.is_multiplied) continue;
+    const py::object gradient = GradientOf(records_->parameter(index));
+    if (!gradient.is_none()) aliases.append(AliasOf(gradient));
+  }
+  return aliases;
+}
+
 GradientSender::Indices GradientSender::Copies() const {
   Indices copies;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
@@ -176,9 +194,8 @@ py::dict GradientSender::Deliver(const std::optional<Indices>& indices) {
     Slot& slot = slots_.at(index);
     if (slot.state != State::kInFlight) continue;
     Wait(slot, followed);
-    if (slot.handle && !slot.handle->handle().status().ok()) {
-      errors[py::int_(index)] = ExceptionOf(slot.handle->handle().status());
-    }
+    const Status& status = slot.handle ? slot.handle->handle().status() : slot.flight.rejection;
+    if (!status.ok()) errors[py::int_(index)] = ExceptionOf(status);
     if (const py::object gradient = GradientOf(records_->parameter(index)); !gradient.is_none()) {
       if (slot.flight.is_clone) {
         cloned.append(AliasOf(gradient));
@@ -234,6 +251,7 @@ bool GradientSender::IsComplete(Bucket& bucket) const {
 // Submits one CPU gradient, or the members of one bucket.
 bool GradientSender::Submit(const std::string& key, std::span<const std::size_t> indices,
                             Overlap overlap) {
+  if (is_weighted_ && (!factor_ || overlap == Overlap::kCopy)) return false;
   const bool is_bucket = slots_.at(indices.front()).bucket.has_value();
   std::vector<TensorView> memories;
   for (const std::size_t index : indices) {
@@ -261,17 +279,28 @@ bool GradientSender::Submit(const std::string& key, std::span<const std::size_t>
       entry.rest.push_back({memory, memory});
     }
   }
+  if (is_weighted_) {
+    Multiply(flights);
+    const TensorView empty{
+        .dtype = memories.back().dtype, .device = memories.back().device, .shape = {0}};
+    entry.request.params.rest.push_back({empty.dtype, empty.shape});
+    entry.rest.push_back({empty, empty});
+  }
   entry.write_input =
       slots_[indices.front()].copy.Defer(records_->parameter(indices.front()), queries_);
   const Result<Submission> submission = SubmitOperation(*set_, std::move(entry),
                                                         {.options = options_,
                                                          .operand = flights.front().operand,
                                                          .will_wait = overlap == Overlap::kNone});
-  if (!submission) return false;  // Python submits the gradients again and raises the error
+  if (!submission && !is_weighted_) return false;  // Python submits again, and raises the error
   for (std::size_t i = 0; i < indices.size(); ++i) {
     Slot& slot = slots_[indices[i]];
-    slot.handle.emplace(set_, submission->handle, flights[i].operand, py::none(),
-                        submission->stream_sync);
+    if (submission) {
+      slot.handle.emplace(set_, submission->handle, flights[i].operand, py::none(),
+                          submission->stream_sync);
+    } else {
+      flights[i].rejection = submission.error();
+    }
     slot.set = set_;
     slot.flight = std::move(flights[i]);
     slot.state = State::kInFlight;
@@ -293,8 +322,8 @@ std::vector<GradientSender::Flight> GradientSender::Prepare(std::span<const std:
     records_->RecordReady(index, gradient, is_in_view);
     flight.addresses = AddressesOf(gradient);
     // The rest of the backward pass may still read the memory through the other tensor.
-    flight.is_clone = flight.addresses != AddressRange{} && !is_in_view &&
-                      queries_.has_aliases(gradient).cast<bool>();
+    flight.is_clone =
+        flight.addresses != AddressRange{} && !is_in_view && HasAliases(gradient, queries_);
     flight.operand = AliasOf(gradient);
     if (flight.is_clone) aliased.push_back(flight.operand);
   }
@@ -305,6 +334,19 @@ std::vector<GradientSender::Flight> GradientSender::Prepare(std::span<const std:
     if (flight.is_clone) flight.operand = *clone++;
   }
   return flights;
+}
+
+void GradientSender::Multiply(std::vector<Flight>& flights) const {
+  py::list operands;
+  for (Flight& flight : flights) {
+    flight.is_multiplied = true;
+    operands.append(flight.operand);
+  }
+  if (factor_ == 0) {
+    queries_.zero_all(operands);  // also clears NaN, which an empty batch can produce
+  } else if (factor_ != 1) {
+    queries_.multiply_all(operands, factor_);
+  }
 }
 
 void GradientSender::JoinHookStreams(Overlap overlap) {

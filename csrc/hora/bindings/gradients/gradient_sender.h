@@ -13,6 +13,7 @@
 #include <utility>
 #include <vector>
 
+#include "hora/base/status.h"
 #include "hora/bindings/gradients/gradient_access.h"
 #include "hora/bindings/gradients/gradient_copy.h"
 #include "hora/bindings/gradients/gradient_records.h"
@@ -50,6 +51,11 @@ class GradientSender {
   // Replaces the buckets, each of which is one operation: its name, and its GPU gradients in order.
   // This class submits a GPU gradient only together with all other members of its bucket.
   void SetBuckets(std::vector<std::pair<std::string, Indices>> buckets);
+  // While the rank has a weight, this class submits a gradient only after SetFactor, and no copy.
+  void SetWeighted(bool is_weighted) { is_weighted_ = is_weighted; }
+  // Sets the number by which a weighted gradient is multiplied. Its operation has an additional
+  // empty tensor; see weighted_average.py.
+  void SetFactor(std::optional<double> factor) { factor_ = factor; }
 
   // Submits a gradient from its hook, or the bucket whose last member it is. Returns
   // false if the caller must handle that gradient or bucket.
@@ -65,6 +71,9 @@ class GradientSender {
   void Separate(const std::vector<std::shared_ptr<GradientRecords>>& others);
 
   bool IsSent(std::size_t index) const { return slots_.at(index).state != State::kUnsent; }
+  Indices Sent() const;
+  // Returns aliases of those of these gradients, or of all, that this class has multiplied.
+  pybind11::list Multiplied(const std::optional<Indices>& indices) const;
   Indices Copies() const;      // the gradients whose copies are in flight
   Indices LostCopies() const;  // those of them whose process set has ended
   // Returns the gradients in flight that were sent in this way, and have changed since.
@@ -86,6 +95,8 @@ class GradientSender {
     pybind11::object operand;  // the tensor that is being reduced
     AddressRange addresses;    // of the gradient, with kInPlace
     bool is_clone = false;     // with kInPlace: another tensor shares the gradient's storage
+    bool is_multiplied = false;
+    Status rejection;  // of the submission of a multiplied operand, which cannot be repeated
   };
 
   struct Slot {
@@ -115,6 +126,7 @@ class GradientSender {
   bool IsComplete(Bucket& bucket) const;
   bool Submit(const std::string& key, std::span<const std::size_t> indices, Overlap overlap);
   std::vector<Flight> Prepare(std::span<const std::size_t> indices, Overlap overlap);
+  void Multiply(std::vector<Flight>& flights) const;
   void JoinHookStreams(Overlap overlap);
   static void Wait(Slot& slot, DeviceEvent& followed);
   static void EndFlight(Slot& slot, State state);
@@ -124,6 +136,8 @@ class GradientSender {
   const GradientQueries queries_;
   std::deque<Slot> slots_;  // Python code may append while a method holds a reference
   std::vector<Bucket> buckets_;
+  bool is_weighted_ = false;
+  std::optional<double> factor_;
   HookStreams hook_streams_;
   std::shared_ptr<ProcessSet> set_;  // cached until Reset
 };

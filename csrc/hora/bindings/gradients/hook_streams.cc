@@ -2,12 +2,13 @@
 
 #include <algorithm>
 
+#include "hora/bindings/gradients/gradient_access.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 
 namespace hora::bindings {
 
 void HookStreams::Add(pybind11::handle gradient) {
-  if (!gradient.attr("is_cuda").cast<bool>()) return;
+  if (!IsOnGpu(gradient)) return;
   device_index_ = gradient.attr("get_device")().cast<int>();
   query_ = StreamQueryOf(gradient);
   const DeviceStream current = CurrentStream(query_, device_index_);

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import compress, count
+from operator import attrgetter
 from typing import Any
 
 import torch
 
 _ALIGNMENT_BYTES = 64
+_device_and_dtype = attrgetter("device", "dtype")
 
 
 def clone_all(
@@ -37,7 +40,7 @@ def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -
     """Copies each source into its target, and converts the dtype."""
     with torch.no_grad():
         for positions in _positions_by_type(targets, sources):
-            torch._foreach_copy_([targets[i] for i in positions], [sources[i] for i in positions])
+            torch._foreach_copy_(_at(targets, positions), _at(sources, positions))
 
 
 def multiply_all(tensors: Sequence[torch.Tensor], factor: float) -> None:
@@ -45,16 +48,16 @@ def multiply_all(tensors: Sequence[torch.Tensor], factor: float) -> None:
     with torch.no_grad():
         for positions in _positions_by_type(tensors):
             if factor == 0:
-                torch._foreach_zero_([tensors[i] for i in positions])
+                torch._foreach_zero_(_at(tensors, positions))
             elif factor != 1:
-                torch._foreach_mul_([tensors[i] for i in positions], factor)
+                torch._foreach_mul_(_at(tensors, positions), factor)
 
 
 def divide_all(tensors: Sequence[torch.Tensor], divisor: float) -> None:
     """Divides in place."""
     with torch.no_grad():
         for positions in _positions_by_type(tensors):
-            torch._foreach_div_([tensors[i] for i in positions], divisor)
+            torch._foreach_div_(_at(tensors, positions), divisor)
 
 
 def to_host_all(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
@@ -73,7 +76,7 @@ def to_host_all(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
 def read_all(tensors: Sequence[torch.Tensor]) -> list[Any]:
     """Returns the values of small tensors of one shape. Waits for a GPU once."""
     groups = _positions_by_type(tensors)
-    stacks = [torch.stack([tensors[i] for i in positions]) for positions in groups]
+    stacks = [torch.stack(_at(tensors, positions)) for positions in groups]
     copies = to_host_all(stacks)
     values: dict[int, Any] = {}
     for positions, copy in zip(groups, copies, strict=True):
@@ -87,7 +90,7 @@ def are_zero(tensors: Sequence[torch.Tensor]) -> list[bool]:
     with torch.no_grad():
         for positions in _positions_by_type(tensors):
             # Unlike a sum of squares, the 1-norm cannot underflow.
-            results = torch._foreach_norm([tensors[i] for i in positions], 1)
+            results = torch._foreach_norm(_at(tensors, positions), 1)
             for position, norm in zip(positions, results, strict=True):
                 norms[position] = norm
     return [norm == 0 for norm in read_all(norms)]
@@ -95,8 +98,9 @@ def are_zero(tensors: Sequence[torch.Tensor]) -> list[bool]:
 
 def _positions_by_type(*lists: Sequence[torch.Tensor]) -> list[list[int]]:
     """Groups the positions so that PyTorch can use one kernel for each group."""
-    groups: dict[object, list[int]] = {}
-    for position, tensors in enumerate(zip(*lists, strict=True)):
-        key = tensors[0].device, tensors[0].dtype, tensors[-1].dtype
-        groups.setdefault(key, []).append(position)
-    return list(groups.values())
+    keys = list(zip(*(map(_device_and_dtype, each) for each in lists), strict=True))
+    return [list(compress(count(), map(key.__eq__, keys))) for key in dict.fromkeys(keys)]
+
+
+def _at(tensors: Sequence[torch.Tensor], positions: list[int]) -> list[torch.Tensor]:
+    return list(map(tensors.__getitem__, positions))

@@ -111,13 +111,13 @@ def _read_use_count(address: int) -> int:
 
 
 # PyTorch 2.6 defines this function only in its CUDA builds.
-_use_count = getattr(torch._C, "_storage_Use_Count", _read_use_count)
+storage_use_count = getattr(torch._C, "_storage_Use_Count", _read_use_count)
 
 
 def has_aliases(tensor: torch.Tensor) -> bool:
     """Returns whether another tensor has the same storage."""
     storage = tensor.untyped_storage()  # holds one reference
-    return bool(_use_count(storage._cdata) > 2)
+    return bool(storage_use_count(storage._cdata) > 2)
 
 
 def is_movable(tensor: torch.Tensor, *, is_loaded: bool = False) -> bool:

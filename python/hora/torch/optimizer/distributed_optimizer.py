@@ -15,24 +15,19 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any
 
 import torch
 
 from hora._internal.script_warnings import warn
-from hora._internal.stopwatch import stopwatch
-from hora.core.ops import JoinWatcher, ReduceOp, SequenceCounter
-from hora.errors import HoraError, PeerFailedError, UsageError
+from hora.core.ops import ReduceOp, SequenceCounter
+from hora.errors import HoraError, UsageError
 from hora.membership import detect
 from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
-from hora.torch.operations.auto_codec import codec_named, fastest_codec
-from hora.torch.operations.barriers import before_join_hooks
-from hora.torch.operations.default_codec import default_codec, report_compression
 from hora.torch.operations.loss_scales import record_scaler
 from hora.torch.operations.residual_guard import guard_for
 from hora.torch.operations.validation import resolve_op
@@ -49,23 +44,22 @@ from hora.torch.optimizer.parameter_names import (
     default_names,
     distinct_parameters,
     names_from_pairs,
-    parameters_in,
-    parameters_of,
 )
 from hora.torch.optimizer.partial_step import VERIFIED, is_compiling
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
-from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
+from hora.torch.optimizer.reducer.contract import REDUCES_IN_STEP
+from hora.torch.optimizer.reducer.encoding import CompressionOption
 from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.phase import Phase
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.step_guard import StepGuard
 from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
-from hora.torch.optimizer.replica_check import ReplicaCheck, verify_same_parameters
 from hora.torch.optimizer.step_arguments import Closure, StepArguments
 from hora.torch.optimizer.strategy import AllReduce, Strategy
-from hora.torch.optimizer.wrapped_optimizer import GuardedParameters, WrappedOptimizer, signature_of
+from hora.torch.optimizer.synchronizer import Synchronizer
+from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer, signature_of
 from hora.torch_patches.dynamo import never_compile
 
 __all__ = ["DistributedOptimizer"]
@@ -73,17 +67,6 @@ __all__ = ["DistributedOptimizer"]
 # Numbers the optimizers of each process set in order of construction, which is the same on all
 # ranks. Two optimizers (of a GAN, for example) can therefore have parameters of the same name.
 _constructed = SequenceCounter("optimizers")
-_verified = SequenceCounter("first steps")  # numbers the optimizers in the order of these steps
-before_join_hooks.append(_verified.restart)  # a rank may join before its first step
-
-
-@dataclass(slots=True)
-class _CallFlags:
-    """The context of the current call. Assigning an attribute of the proxy is much slower."""
-
-    step_reduces: bool = True  # False inside skip_synchronize()
-    is_reducing: bool = False  # _reduce_once is running
-    is_guarded: bool = False  # the groups hold GuardedParameters
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -162,24 +145,17 @@ class DistributedOptimizer(WrappedOptimizer):
         UsageError: An argument is invalid, or the options cannot be combined.
     """
 
-    _public_call = "DistributedOptimizer"  # what the script has called, for messages
+    _contract = REDUCES_IN_STEP
     _expects_skip_synchronize = True  # as Horovod does, for a step() after synchronize()
     _settings: OptimizerSettings
     _strategy_spec: Strategy  # as passed by the caller; never attached
     _strategy: Strategy  # the attached copy
     _reducer: GradientReducer
+    _synchronizer: Synchronizer
     _step_guard: StepGuard
     _is_member: bool
     _set_id: int  # the ID that the process set had when the reducer was built
     _initial_groups: int  # the number of parameter groups at that time
-    _views_in: int  # the reset_count of the group that the gradient views belong to
-    _codec_size: int | None  # the number of ranks for which "auto" has selected the codec
-    _keeps_codec: bool  # "auto" uses the codec of a commit instead of selecting one
-    _flags: _CallFlags
-    _verified_in: int  # the reset_count at which the ranks' parameters were last verified
-    _replica_check: ReplicaCheck | None  # set by the verification
-    _joins: JoinWatcher
-    _follows_join: bool  # a commit has seen a join that _catch_up has not handled yet
     _script_weight: float | None = None  # from set_weight
     _part_size: int | None = None  # from wrap_loader, while the ranks' parts differ
 
@@ -256,37 +232,46 @@ class DistributedOptimizer(WrappedOptimizer):
         return algorithm
 
     def _build(
-        self, names: list[str], settings: OptimizerSettings, strategy: Strategy, prefix: str = ""
+        self,
+        names: list[str],
+        settings: OptimizerSettings,
+        strategy: Strategy,
+        number: int | None = None,
+        on_unknown_pass: Callable[[], None] | None = None,
     ) -> None:
+        """Creates the reducer. With ``on_unknown_pass``, the caller counts the backward passes."""
         self._settings = settings
         self._strategy_spec = strategy
         self._strategy = copy.copy(strategy)
-        self._flags = _CallFlags()
-        self._verified_in = -1
-        self._codec_size = None
-        self._keeps_codec = False
-        self._replica_check = None
         process_set = settings.process_set
-        self._joins = JoinWatcher(process_set)
-        self._follows_join = False
         encoding = settings.encoding(names)
         parameters = distinct_parameters(self._inner)
         set_id = self._set_id = encoding.op_options.process_set
         self._is_member = set_id == 0 or process_set.included()
         self._initial_groups = len(self._inner.param_groups)
-        self._views_in = _verified.reset_count
+        passes = checked_passes(settings.passes)
         has_listener = type(strategy).grad_ready is not Strategy.grad_ready
         is_custom = type(strategy).custom_reduce is not Strategy.custom_reduce
-        self._reducer = self._new_reducer(
-            lambda: prefix or f"DistributedOptimizer.{_constructed.next(set_id)}.",
+        self._reducer = GradientReducer(
+            lambda: _constructed.next(set_id) if number is None else number,
             encoding,
-            checked_passes(settings.passes),
+            self._contract,
+            passes=passes if on_unknown_pass is None else 1,
             active=self._is_member and (strategy.reduces_gradients or has_listener),
             overlaps=settings.overlap,
             has_views=settings.views,
             bucket_cap_mb=settings.bucket_cap_mb,
             listener=self._strategy.grad_ready if has_listener else None,
             custom=self._strategy.custom_reduce if is_custom else None,
+            on_unknown_pass=on_unknown_pass,
+        )
+        self._synchronizer = Synchronizer(
+            self._inner,
+            self._reducer,
+            self._strategy,
+            settings,
+            call=self._contract.call,
+            is_member=self._is_member,
         )
         if strategy.reduces_gradients:
             self._reducer.feedback.guard = guard_for(settings.compression, parameters)
@@ -295,16 +280,10 @@ class DistributedOptimizer(WrappedOptimizer):
         for name, parameter in zip(names, parameters, strict=True):
             self._reducer.add(name, parameter, sparse_dim)
         self._reducer.group(settings.groups)
-        self._step_guard = self._reducer.guard_step(self._inner, self._public_call)
+        self._step_guard = self._reducer.guard_step(self._inner)
         self._strategy.attach(self._inner, self._reducer, settings)
         if self._is_member:
             self._reducer.claim()
-
-    def _new_reducer(
-        self, prefix: Callable[[], str], encoding: GradientEncoding, passes: int, **options: Any
-    ) -> GradientReducer:
-        """Lets a subclass change the reducer's arguments."""
-        return GradientReducer(prefix, encoding, passes, **options)
 
     @property
     def compression(self) -> CompressionOption:
@@ -362,7 +341,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if type(self._strategy) is not AllReduce or settings.op == ReduceOp.ADASUM:
             raise UsageError(
                 f"{name} cannot change with an algorithm other than AllReduce(). Pass it to "
-                f"{self._public_call}"
+                f"{self._contract.call}"
             )
         if self._reducer.pending or self._reducer.is_reduced:
             raise UsageError(f"{name} cannot change during a step. Assign it after step()")
@@ -383,7 +362,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _names(self) -> list[str]:
         """Returns the parameter names in the order of ``param_groups``."""
-        self._sync_param_groups()
+        self._synchronizer.track_parameters()
         names = self._reducer.names_by_parameter
         return [names[parameter] for parameter in distinct_parameters(self._inner)]
 
@@ -413,10 +392,8 @@ class DistributedOptimizer(WrappedOptimizer):
             record_scaler(self._set_id, reducer.prefix, reducer.feedback.scaler)
         elif method and reducer.pending and not re.search("(^|_)lrs?($|_)|learning_rate", method):
             self._reduce_for_reader()  # the method need not use param_groups
-        elif not self._flags.is_guarded and reducer.has_local_gradients():
-            self._flags.is_guarded = True
-            for group in self._inner.param_groups:
-                group["params"] = GuardedParameters(parameters_in(group), self._before_iteration)
+        elif not self._synchronizer.is_guarded and reducer.has_local_gradients():
+            self._synchronizer.guard_groups(self._before_iteration)
 
     def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Returns a method that raises if it computes gradients and frees them unreduced."""
@@ -449,7 +426,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def _may_reduce(self) -> bool:
         """Returns whether a read may reduce gradients. A signal handler or a hook may not."""
         is_interrupted = (
-            self._flags.is_reducing or is_in_backward() or self._strategy.is_interrupted()
+            self._synchronizer.is_running or is_in_backward() or self._strategy.is_interrupted()
         )
         return self._is_member and self._strategy.reduces_gradients and not is_interrupted
 
@@ -480,145 +457,9 @@ class DistributedOptimizer(WrappedOptimizer):
 
         With ``for_step``, the step follows at once, so a strategy may reduce them as part of it.
         """
-        self._reduce_once(place, for_step)
+        self._synchronizer.reduce_once(place, for_step)
         while not self._reducer.arrived:
-            self._reduce_once(place, for_step)
-
-    def _reduce_once(self, place: Place, for_step: bool) -> None:
-        """Takes part in one vote, and in the reduction that may follow it."""
-        reducer = self._reducer
-        self._flags.is_reducing = True
-        try:
-            self._sync_param_groups()
-            self._catch_up()
-            is_first = self._verify()
-            if stopwatch.is_running:
-                with self._timing():
-                    is_due = self._reduce(place, for_step=False)
-            else:
-                is_due = self._reduce(place, for_step)
-            if is_due and reducer.feedback.guard and reducer.codec:
-                reducer.feedback.guard.observe(p.grad for p in parameters_of(self._inner))
-            if is_first:
-                self._select_codec()
-            if is_due and self._strategy.reduces_gradients:
-                self._check_replicas()
-        finally:
-            self._flags.is_reducing = False
-
-    def _reduce(self, place: Place, for_step: bool) -> bool:
-        """Reduces the gradients if that is due on any rank, and returns whether it was."""
-        reducer = self._reducer
-        strategy = self._strategy
-        may_defer = self._is_member and strategy.updates_parameters
-        if self._is_member and strategy.reduces_gradients:
-            is_synchronized = not self._flags.step_reduces
-            is_due = reducer.agree(place, not may_defer, is_synchronized=is_synchronized)
-        else:
-            is_due = not reducer.is_reduced
-        if is_due and may_defer and strategy.defer_reduction(for_step):
-            reducer.skip()
-        elif is_due:
-            reducer.finish()
-        return is_due
-
-    def _verify(self) -> bool:
-        """Verifies the parameters, and returns True, once in each group of several ranks."""
-        is_new = self._verified_in != _verified.reset_count
-        if not (is_new and self._is_member and self.process_set.size() != 1):
-            return False
-        self._renew_views()
-        self._verified_in = _verified.reset_count
-        name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
-        parameters = self._reducer.named_parameters(), self._reducer.all_parameters()
-        self._reducer.update_overlap()  # the ranks may be on other hosts now
-        steps = self._replica_check.steps if self._replica_check else 0
-        names = self._reducer.names
-        groups = [[names[index] for index in group] for group in self._settings.groups]
-        try:
-            self._replica_check = verify_same_parameters(
-                name, *parameters, self.process_set, steps, groups=groups, call=self._public_call
-            )
-        except PeerFailedError:
-            # Otherwise restoring the optimizer would wait for the reductions and fail again.
-            self._reducer.discard()
-            raise
-        return True
-
-    def _select_codec(self) -> None:
-        if self._settings.compression != "auto" or self._keeps_codec:
-            return
-        codec = fastest_codec(self._settings.op_options())
-        self._reducer.set_codec(codec)  # nothing is in flight
-        self._codec_size = self.process_set.size()
-        if default_codec() == "auto" and self.process_set.rank() == 0:
-            obstacle = "" if codec else "no codec is faster on this network"
-            report_compression("an optimizer", codec, obstacle)
-
-    def _catch_up(self) -> None:
-        """Realigns the ranks if they have called ``join()`` since the last step."""
-        if self._joins.poll() or self._follows_join:
-            self._follows_join = False
-            self._verified_in = -1  # some ranks may not have taken a step yet
-            self._strategy.after_join()
-
-    def _check_replicas(self) -> None:
-        check = self._replica_check
-        strategy = self._strategy
-        if check is not None and self._settings.check_replicas and strategy.has_equal_replicas():
-            check.step(strategy.replica_tensors, self._inner)
-
-    def _timing(self) -> AbstractContextManager[None]:
-        """Measures the wait for other ranks, which a data loader uses to balance batch sizes."""
-        if self._settings.op == ReduceOp.AVERAGE and self._reducer.weight is None:
-            raise UsageError(
-                "with DistributedDataLoader(balance=True) ranks have batches of different sizes: "
-                "call optimizer.set_weight(len(labels)), with the number of samples, before each "
-                "backward pass"
-            )
-        has_gpu = any(parameter.is_cuda for parameter in self._reducer.parameters)
-        return stopwatch.waiting(torch.cuda.synchronize if has_gpu else lambda: None)
-
-    def _sync_param_groups(self) -> None:
-        """Tracks parameters that were replaced, added or removed in the wrapped optimizer.
-
-        New parameters first take the indices and names of removed ones. An empty tensor fills an
-        index that remains vacant.
-        """
-        reducer = self._reducer
-        if self._flags.is_guarded:
-            self._flags.is_guarded = False
-            for group in self._inner.param_groups:
-                group["params"] = parameters_in(group)
-        if reducer.matches(self._inner.param_groups):
-            return
-        previous = reducer.parameters
-        current = distinct_parameters(self._inner)
-        previous_ids = set(map(id, previous))
-        current_ids = set(map(id, current))
-        new = [parameter for parameter in current if id(parameter) not in previous_ids]
-        replaced = []
-        for index, parameter in enumerate(previous):
-            if id(parameter) not in current_ids and (new or parameter.requires_grad):
-                reducer.replace(index, new.pop(0) if new else torch.empty(0))
-                replaced.append(index)
-        if replaced:
-            reducer.claim()
-            self._strategy.parameters_exchanged(replaced)
-            self._on_new_parameters()
-        if new:
-            self._add_parameters([f"added.{len(previous) + i}" for i in range(len(new))], new)
-
-    def _add_parameters(self, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
-        before = len(self._reducer.names)
-        for name, parameter in zip(names, parameters, strict=True):
-            self._reducer.add(name, parameter)
-        self._strategy.parameters_added(range(before, before + len(names)))
-        self._reducer.claim()
-        self._on_new_parameters()
-
-    def _on_new_parameters(self) -> None:
-        """Lets a subclass act after parameters were added or replaced."""
+            self._synchronizer.reduce_once(place, for_step)
 
     def _require_gradients(self, feature: str) -> None:
         if self._strategy.frees_gradients:
@@ -630,14 +471,14 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def add_param_group(self, param_group: dict[str, Any], *more: Any, **options: Any) -> Any:
         """Adds a parameter group, named by group and index. Call it on every rank."""
-        self._sync_param_groups()
+        self._synchronizer.track_parameters()
         before = len(distinct_parameters(self._inner))
         inner: Any = self._inner
         result = inner.add_param_group(param_group, *more, **options)
         names = default_names(self._inner)[before:]
         used_names = set(self._reducer.names)
         names = [f"added.{name}" if name in used_names else name for name in names]
-        self._add_parameters(names, distinct_parameters(self._inner)[before:])
+        self._synchronizer.add_parameters(names, distinct_parameters(self._inner)[before:])
         return result
 
     @never_compile
@@ -649,7 +490,7 @@ class DistributedOptimizer(WrappedOptimizer):
             UsageError: The gradients are being reduced in place, as on GPUs.
         """
         self._reducer.before_zero_grad()
-        self._sync_param_groups()
+        self._synchronizer.track_parameters()
         result = self._inner.zero_grad(*args, **kwargs)
         self._reducer.after_zero_grad()
         return result
@@ -674,11 +515,11 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @contextmanager
     def _skip_reduction(self) -> Iterator[None]:
-        self._flags.step_reduces = False
+        self._synchronizer.is_skipped = True
         try:
             yield
         finally:
-            self._flags.step_reduces = True
+            self._synchronizer.is_skipped = False
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Returns a context in which backward passes only accumulate local gradients.
@@ -738,7 +579,7 @@ class DistributedOptimizer(WrappedOptimizer):
         already_reduced = self._reducer.phase is Phase.SYNCHRONIZED
         activity.record(self._reducer.weight)
         self._finish_reduction(Place.STEP, for_step=for_step)
-        if already_reduced and self._flags.step_reduces and self._expects_skip_synchronize:
+        if already_reduced and not self._synchronizer.is_skipped and self._expects_skip_synchronize:
             warn(
                 "optimizer.step() called without optimizer.skip_synchronize() context after "
                 "optimizer.synchronize(): the gradients are used as they are. To silence this "
@@ -781,12 +622,12 @@ class DistributedOptimizer(WrappedOptimizer):
             self._strategy.undo_step()
             raise
         if not is_reduced:
-            self._check_replicas()
+            self._synchronizer.check_replicas()
         return result
 
     def _before_local_step(self) -> bool:
-        self._sync_param_groups()
-        self._catch_up()
+        self._synchronizer.track_parameters()
+        self._synchronizer.catch_up()
         try:
             should_step = self._strategy.before_step()
         finally:
@@ -825,10 +666,12 @@ class DistributedOptimizer(WrappedOptimizer):
         With compression, also averages the error-feedback residuals, so that the ``state_dict`` of
         one rank can resume training on any number of ranks. Collective.
         """
+        self._reducer.undo_discarded_reductions()
+        self._reducer.feedback.after_use()
         if self._is_member:
             self._finish_pending()
-            self._sync_param_groups()
-            self._catch_up()
+            self._synchronizer.track_parameters()
+            self._synchronizer.catch_up()
             self._strategy.flush()
             # With step_in_backward, buckets in flight are still updating their residuals.
             if self.compression not in (None, Compression.none) and not self._reducer.pending:
@@ -848,7 +691,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
         "hvd" holds the strategy's state, and "hvd_errors" this rank's error-feedback residuals.
         """
-        self._sync_param_groups()
+        self._synchronizer.track_parameters()
         feedback = self._reducer.feedback
         more = {"hvd": self._strategy.state_dict(), "hvd_errors": feedback.state_dict()}
         more = {name: state for name, state in more.items() if state}
@@ -857,7 +700,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any], *more: Any, **options: Any) -> Any:
         """Loads the state of the wrapped optimizer, the strategy and the error feedback."""
-        self._sync_param_groups()
+        self._synchronizer.track_parameters()
         inner: Any = self._inner
         result = inner.load_state_dict(state_dict, *more, **options)
         own = state_dict if isinstance(state_dict, Mapping) else {}  # a class may use any type
@@ -892,37 +735,32 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _after_broadcast(self) -> None:
         """Fills in the missing gradients, as Horovod's broadcast of the state does."""
-        self.fill_in_gradients()
+        if not self._contract.leaves_unused_none:
+            self.fill_in_gradients()
 
     def _allocate_views(self) -> None:
         """Allocates the gradient views of the present group. Collective if there are any."""
-        self._renew_views()
+        self._synchronizer.renew_views()
         self._reducer.allocate_views()
 
     def _discard_step(self) -> None:
         """Forgets the step in progress, except for the gradients. Works after a rank has failed."""
-        self._reducer.discard()
-        self._strategy.discard_step()
-        # GradScaler removes these only if step() returns, and would multiply by a leftover scale.
+        self._synchronizer.discard_step()
+        self._remove_scaler_attributes()
+
+    def _remove_scaler_attributes(self) -> None:
+        """GradScaler removes these only if step() returns, and would multiply by a stale scale."""
         for name in ("grad_scale", "found_inf"):
             self._attributes.pop(name, None)
 
     def _step_state(self) -> dict[str, Any]:
         """Returns the progress within a step, which ``state_dict`` omits."""
-        self._follows_join |= self._joins.poll()
-        return self._reducer.step_state() | {
-            "follows_join": self._follows_join,
-            "passes_per_step": self._settings.passes,
-            "codec": [type(self._reducer.codec).__name__, self._codec_size],
-        }
+        passes = {"passes_per_step": self._settings.passes}
+        return self._reducer.step_state() | self._synchronizer.step_state() | passes
 
     def _load_step_state(self, saved: dict[str, Any]) -> None:
         self.set_backward_passes_per_step(saved["passes_per_step"])
-        self._follows_join = saved["follows_join"]
-        if self._settings.compression == "auto":
-            name, self._codec_size = saved["codec"]
-            self._reducer.set_codec(codec_named(name))
-            self._keeps_codec = self._codec_size == self.process_set.size()
+        self._synchronizer.load_step_state(saved)
         self._reducer.load_step_state(saved)
 
     def _rebuild_for(self, process_set: ProcessSet, group_count: int) -> None:
@@ -945,11 +783,6 @@ class DistributedOptimizer(WrappedOptimizer):
         self._build(names[:count], settings, self._strategy_spec, self._reducer.close())
         self._strategy.other_parameters = others
         self._reducer.assign_names()
-
-    def _renew_views(self) -> None:
-        if self._views_in != _verified.reset_count:
-            self._views_in = _verified.reset_count
-            self._reducer.renew_views()
 
     # --- copies -----------------------------------------------------------------------------------
 

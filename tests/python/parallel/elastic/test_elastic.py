@@ -182,7 +182,7 @@ def test_failure_in_the_first_step_leaves_nothing_pending(hvd, monkeypatch):
         raise hvd.PeerFailedError("gone")
 
     reinit(hvd)  # resets the optimizers' sequence numbers
-    monkeypatch.setattr("hora.torch.optimizer.distributed_optimizer.verify_same_parameters", fail)
+    monkeypatch.setattr("hora.torch.optimizer.synchronizer.verify_same_parameters", fail)
     training = Training(hvd, {})
     with pytest.raises(hvd.PeerFailedError):
         training.run(1)

@@ -350,7 +350,7 @@ def test_reset_callbacks_run_once_on_every_rank_that_loads_the_commit(hvd):
 
 def test_replacement_uses_the_automatically_selected_codec(hvd, monkeypatch):
     choices = [hvd.Int8()]  # a second selection would raise IndexError
-    module = "hora.torch.optimizer.distributed_optimizer"
+    module = "hora.torch.optimizer.synchronizer"
     monkeypatch.setattr(f"{module}.fastest_codec", lambda _: choices.pop())
     training = Counter(hvd, compression="auto")
     training.state.sync()

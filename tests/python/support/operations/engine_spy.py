@@ -14,7 +14,7 @@ import torch
 from hora import _core
 from hora.torch import Handle
 from hora.torch.operations import profiling, submission
-from hora.torch.optimizer import distributed_optimizer
+from hora.torch.optimizer import synchronizer
 
 
 @dataclass
@@ -72,8 +72,8 @@ def _is_vote(name):
 class _SenderSpy(_core.GradientSender):
     """Records the gradients that are submitted without calling Python code."""
 
-    def __init__(self, spy, records, options, *rest):
-        super().__init__(records, options, *rest)
+    def __init__(self, spy, records, options, **queries):
+        super().__init__(records, options, **queries)
         self._spy = spy
         self._options = options
         self._routes = {}
@@ -131,7 +131,7 @@ def spy_on_engine() -> Iterator[EngineSpy]:
         _rebind(original, replacement)
     try:
         # This check would add an operation to the first step of every optimizer.
-        with mock.patch.object(distributed_optimizer, "verify_same_parameters"):
+        with mock.patch.object(synchronizer, "verify_same_parameters"):
             yield spy
     finally:
         for original, replacement in replacements.items():

@@ -20,6 +20,8 @@ def collector_for(parameters, overlaps):
         on_ready=callbacks.append,
         on_further_pass=callbacks.append,
         on_foreign=callbacks.append,
+        on_unknown_pass=None,
+        is_last_hook=None,
     )
     overlap = _core.Overlap.IN_PLACE if overlaps else _core.Overlap.NONE
     for index, parameter in enumerate(parameters):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import compress
+from operator import attrgetter
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -73,10 +75,12 @@ class ExtraGradients:
 
     def without_optimizer(self) -> dict[torch.Tensor, torch.Tensor]:
         """Returns the gradients of the parameters that no distributed optimizer holds."""
-        trainable = (each for each in self.other_parameters.values() if each.requires_grad)
-        gradients = {each: each.grad for each in trainable if each.grad is not None}
-        hooked = GradientReducer.hooked_parameters() if gradients else ()
-        return {each: gradient for each, gradient in gradients.items() if each not in hooked}
+        # Every pass runs this, so it skips the frozen and the hooked ones without Python code.
+        trainable = list(filter(attrgetter("requires_grad"), self.other_parameters.values()))
+        unhooked = set(map(id, trainable))
+        unhooked -= GradientReducer.hooked_parameters() if trainable else set()
+        others = compress(trainable, map(unhooked.__contains__, map(id, trainable)))
+        return {each: each.grad for each in others if each.grad is not None}
 
     def _before_accumulation(
         self, reducer: GradientReducer, index: int, parameter: torch.Tensor, _: torch.Tensor

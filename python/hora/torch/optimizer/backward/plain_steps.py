@@ -27,7 +27,8 @@ _checked = WeakIdKeyDictionary()
 
 def watch_steps(model: nn.Module, wrapper: Member) -> None:
     """Checks the optimizers that step ``model`` from now on, also after ``wrapper`` is freed."""
-    if wrapper.process_set != global_process_set and wrapper.process_set.size() == 1:
+    process_set = wrapper.synchronizer.process_set
+    if process_set != global_process_set and process_set.size() == 1:
         return
     patch_steps(_after_step)
     _modules.update(model.modules())
@@ -63,10 +64,10 @@ def _local_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Returns the optimizer's trainable parameters in wrapped models that nothing averages."""
     averaged = GradientReducer.hooked_parameters()
     for wrapper in _wrappers:
-        reducer = wrapper._reducer
+        reducer = wrapper.reducer
         if not reducer.is_suspended and any(each.requires_grad for each in reducer.parameters):
-            averaged.update(wrapper._extra.other_parameters.values())
-    local = [x for x in parameters_of(optimizer) if x.requires_grad and x not in averaged]
+            averaged.update(map(id, wrapper.extra.other_parameters.values()))
+    local = [x for x in parameters_of(optimizer) if x.requires_grad and id(x) not in averaged]
     if not local:
         return []
     wrapped = {each for module in _modules for each in module.parameters(recurse=False)}

@@ -2,20 +2,20 @@
 
 A pass may reach other optimizers on each rank, and a rank without data waits in the step of only
 one of them. Each round therefore selects optimizers, and all ranks reduce these in the same order.
+The vote carries that of the first optimizer's reducer, so that a steady round has no other.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from struct import Struct
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from zlib import crc32
 
 from hora import _core
 from hora._internal.message_text import ranks_text
-from hora.core.ops import GRADIENT_PRIORITY, reset_count
+from hora.core.ops import GRADIENT_PRIORITY
 from hora.diagnosis.advice import BACKWARD_PASS_REMEDY
 from hora.errors import HoraError, MismatchError, UsageError
 from hora.process_sets import ProcessSet
@@ -24,40 +24,38 @@ from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.backward.empty_passes import EmptyPasses, update_late_ranks
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
 from hora.torch.optimizer.backward.running_statistics import MISMATCH_REMEDY, RunningStatistics
+from hora.torch.optimizer.reducer import votes
 from hora.torch.optimizer.reducer.memory_shortage import SharedOutOfMemoryError
 from hora.torch.optimizer.reducer.reducer import GradientReducer
-from hora.torch.optimizer.reducer.votes import Place
+from hora.torch.optimizer.reducer.votes import Place, Vote
 from hora.torch.optimizer.replica_check import allreduce_max
+from hora.torch.optimizer.synchronizer import Synchronizer
 
 _NAME = "wrap_optimizer.gradients"
-_FORMAT = Struct("<HII")  # the flags; the checksum of the optimizers' numbers, and its complement
+# The flags; the checksums of the optimizers' numbers and of the loss scale, each with its
+# complement; the reducer's vote.
+_FORMAT = Struct(f"<HIIHH{votes.VOTE_BYTES}s")
 
 
 class Member(Protocol):
-    """The part of an optimizer that the rounds use."""
+    """An optimizer in the rounds. ``BackwardPasses`` describes the attributes."""
 
-    _reducer: GradientReducer
-    _extra: ExtraGradients
-    _statistics: RunningStatistics
-    _empty: EmptyPasses
-    _set_id: int
-    _has_missed_pass: bool
+    synchronizer: Synchronizer
+    reducer: GradientReducer
+    extra: ExtraGradients
+    statistics: RunningStatistics
+    empty: EmptyPasses
+    per_step: int
+    has_missed_pass: bool
 
-    @property
-    def process_set(self) -> ProcessSet:
-        """The ranks that train together."""
+    def has_earlier_passes(self, most_per_step: int) -> bool:
+        """Returns whether local sums are complete once an optimizer's ``most_per_step`` are."""
 
-    @property
-    def backward_passes_per_step(self) -> int:
-        """The number of backward passes that are accumulated before a reduction."""
+    def reduce(self, place: Place, for_step: bool, combined: Vote | None) -> None:
+        """Reduces the gradients if that is due on any rank."""
 
-    def _has_earlier_passes(self, most_per_step: int) -> bool: ...
-
-    def _reduce_once(self, place: Place, for_step: bool) -> None: ...
-
-    def _discard_gradients(self) -> None: ...
-
-    def _waiting(self) -> AbstractContextManager[None]: ...
+    def discard_gradients(self) -> None:
+        """Frees the gradients, of which only some are reduced, and undoes their effects."""
 
 
 class _Flag:
@@ -66,27 +64,22 @@ class _Flag:
     IN_PASS = 1 << 0  # the rank has ended a backward pass
     PAST_PASSES = 1 << 1  # it is in step() or a similar call, with a weight other than 0
     HAS_EXTRA = 1 << 2  # it has ExtraGradients
-    HAS_SEVERAL = 1 << 3  # it has several optimizers
+    LACKS_VOTE = 1 << 3  # its first optimizer is not ready to vote
     DIFFERENT = 1 << 4  # only in a result: the ranks propose different optimizers
     MAY_BE_LATE = 1 << 5  # replaces PAST_PASSES if the rank has EmptyPasses
+    VOTES_IN_STEP = 1 << 6  # the script may change the gradients before step() applies them
     BEFORE_STEP = 1 << 8  # the rank is not yet in a call that averages the running statistics
     HAS_STATISTICS = 1 << 9  # it is, and has started their exchange
     LACKS_STATISTICS = 1 << 10  # it is, and has none
     STALE_STATISTICS = 1 << 11  # an earlier call has started the exchange
 
 
-class _Vote:
-    """A vote in flight."""
+class _Result(NamedTuple):
+    """The result of a round's vote."""
 
-    def __init__(self, set_id: int, flags: int, numbers: Sequence[int]) -> None:
-        checksum = crc32(repr(numbers).encode())
-        options = Options(ALLREDUCE, process_set=set_id, priority=GRADIENT_PRIORITY)
-        own = _FORMAT.pack(flags, checksum, checksum ^ 0xFFFFFFFF)
-        self._operation = _core.Vote(_NAME, own, options)
-
-    def wait(self) -> int:
-        flags, ones, zeros = _FORMAT.unpack(self._operation.wait())
-        return int(flags) | (_Flag.DIFFERENT if ones & zeros else 0)
+    own: int  # this rank's flags
+    combined: int  # the flags of all ranks
+    carried: Vote | None  # the combined vote of the first optimizer, if all ranks have sent it
 
 
 class _Rounds:
@@ -94,91 +87,104 @@ class _Rounds:
 
     def __init__(self) -> None:
         self.members: weakref.WeakValueDictionary[int, Member] = weakref.WeakValueDictionary()
-        self.single_in: int | None = None  # the group whose ranks all have only one optimizer
         self.had_late_rank = False  # in the last round, an empty pass has replaced a rank's pass
         self._missed_pass = False  # only other ranks have made a pass for the last round
 
-    def run(self, proposed: list[Member], place: Place | None, for_step: bool) -> bool:
-        """Runs a round; ``place`` is None after a pass. Returns whether any rank has ended one."""
+    def run(
+        self,
+        proposed: list[Member],
+        place: Place | None = None,
+        for_step: bool = False,
+        loss_scale: float | None = None,
+    ) -> int:
+        """Runs a round, and returns the combined flags. ``place`` is None after a pass."""
         caller = proposed[0]
+        process_set = caller.synchronizer.process_set
         required = list(map(register, proposed))
-        own = self._flags(proposed, place)
         numbers, selected = required, proposed
-        if place is None and own & _Flag.HAS_SEVERAL:
+        if place is None and len(self.members) > 1:
             numbers = sorted({*required, *self._with_earlier_passes(proposed)})
             selected = [self.members[number] for number in numbers]
         try:
-            own |= _start_statistics(caller, place)
-            vote = _Vote(caller._set_id, own, numbers)
-            # A single optimizer needs no selection, so its own vote is sent together with this one.
-            if self.single_in != reset_count():
-                with caller._waiting():
-                    combined = vote.wait()
-                if combined & _Flag.DIFFERENT:
-                    selected = self._select(
-                        numbers if place is None else [], required, caller.process_set
-                    )
-            if own & _Flag.MAY_BE_LATE or self.had_late_rank:
-                self._prepare_late_ranks(selected, caller, own, vote)
-            error = _reduce_each(selected, caller, place or Place.READ, for_step)
-            combined = vote.wait()
-            self.single_in = None if combined & _Flag.HAS_SEVERAL else reset_count()
+            own, combined, carried = self._vote(proposed, numbers, selected[0], place, loss_scale)
             has_pass = bool(combined & _Flag.IN_PASS)
+            if combined & _Flag.DIFFERENT:
+                selected = self._select(numbers if place is None else [], required, process_set)
+            self._prepare_late_ranks(selected, caller, own, has_pass=has_pass)
+            error = _reduce_each(selected, caller, place or Place.READ, for_step, carried)
             for member in selected if has_pass and combined & _Flag.HAS_EXTRA else ():
-                member._extra.reduce(member._reducer, member.process_set)
+                member.extra.reduce(member.reducer, process_set)
             _finish_statistics(caller, own, combined)
         except SharedOutOfMemoryError as failure:
             self.had_late_rank = False
-            vote.wait()
             raise _after_shortage(selected, failure) from None
         except HoraError as failure:
             self.had_late_rank = False
             if not isinstance(failure, UsageError):  # the reductions in flight have failed too
                 for member in proposed:
-                    member._reducer.discard()
+                    member.reducer.discard()
             raise
         if has_pass and combined & _Flag.PAST_PASSES:
-            raise _unmatched_pass_error(own, caller.process_set)
+            raise _unmatched_pass_error(own, process_set)
         if error is not None:
             raise error
         self._record(selected, caller, own, combined)
-        return has_pass
+        return combined
+
+    def _vote(
+        self,
+        proposed: list[Member],
+        numbers: list[int],
+        first: Member,
+        place: Place | None,
+        loss_scale: float | None,
+    ) -> _Result:
+        """Exchanges the vote of a round in which this rank would reduce ``numbers``. Collective."""
+        caller = proposed[0]
+        flags = self._flags(proposed, place)
+        is_late = flags & _Flag.MAY_BE_LATE and first.empty.follows_constant
+        with first.synchronizer.voting():
+            # In these cases, the round may change the gradients before the reducer can vote.
+            is_ready = not (is_late or self.had_late_rank or first.has_missed_pass)
+            own = first.synchronizer.propose(place or Place.READ) if is_ready else None
+            flags |= _start_statistics(caller, place)
+            flags |= _Flag.LACKS_VOTE if own is None else 0
+            flags |= _Flag.VOTES_IN_STEP if loss_scale is None else 0
+            set_id = caller.synchronizer.set_id
+            options = Options(ALLREDUCE, process_set=set_id, priority=GRADIENT_PRIORITY)
+            operation = _core.Vote(_NAME, _encode(flags, numbers, loss_scale, own), options)
+            if own is not None and len(self.members) == 1:  # the round can select no other
+                first.synchronizer.send_with_vote(own)
+            return _Result(flags, *_decode(operation.wait()))
 
     def _flags(self, proposed: list[Member], place: Place | None) -> int:
-        flags = _Flag.HAS_SEVERAL if len(self.members) > 1 else 0
         caller = proposed[0]
-        if place is not None and caller._reducer.weight == 0:
-            return flags
+        if place is not None and caller.reducer.weight == 0:
+            return 0
         if place is not None and not self._may_be_late(caller):
-            return flags | _Flag.PAST_PASSES
-        if any(member._extra.are_present() for member in proposed):
-            flags |= _Flag.HAS_EXTRA
+            return _Flag.PAST_PASSES
+        flags = _Flag.HAS_EXTRA if any(member.extra.are_present() for member in proposed) else 0
         return flags | (_Flag.IN_PASS if place is None else _Flag.MAY_BE_LATE)
 
     def _may_be_late(self, caller: Member) -> bool:
         members = self.members.values()
-        return caller._empty.count > 0 and all(x._empty.has_results(x._reducer) for x in members)
+        return caller.empty.count > 0 and all(x.empty.has_results(x.reducer) for x in members)
 
     def _prepare_late_ranks(
-        self, selected: list[Member], caller: Member, own: int, vote: _Vote
+        self, selected: list[Member], caller: Member, own: int, *, has_pass: bool
     ) -> None:
         """Gives a late rank the gradients that it needs in this round. Collective after one."""
-        with_copies = [member for member in selected if member._empty.follows_constant]
         follows_late_round, self.had_late_rank = self.had_late_rank, False
-        if not (follows_late_round or with_copies):
-            return  # the optimizer's own vote need not wait for this one
-        with caller._waiting():
-            has_pass = vote.wait() & _Flag.IN_PASS
         if has_pass and own & _Flag.MAY_BE_LATE:
-            for member in with_copies:
-                member._empty.before_late_round(member._reducer)
+            for member in selected:
+                if member.empty.follows_constant:
+                    member.empty.before_late_round(member.reducer)
         elif follows_late_round and not has_pass:
             # Clipping by the norm of all gradients also changes those of the other optimizers.
-            reduced = [n for n, each in self.members.items() if each._reducer.is_reduced]
-            for each in self._select([register(caller), *reduced], [], caller.process_set):
-                update_late_ranks(
-                    each._reducer, each._extra, each.process_set, is_late=self._missed_pass
-                )
+            process_set = caller.synchronizer.process_set
+            reduced = [n for n, each in self.members.items() if each.reducer.is_reduced]
+            for each in self._select([register(caller), *reduced], [], process_set):
+                update_late_ranks(each.reducer, each.extra, process_set, is_late=self._missed_pass)
 
     def _record(self, selected: list[Member], caller: Member, own: int, combined: int) -> None:
         """Records which ranks have taken part in a round without a pass."""
@@ -187,16 +193,17 @@ class _Rounds:
         self._missed_pass = has_pass and not own & _Flag.IN_PASS
         is_late = has_pass and bool(own & _Flag.MAY_BE_LATE)
         for member in selected:
-            member._has_missed_pass = self._missed_pass and not is_late
+            member.has_missed_pass = self._missed_pass and not is_late
         for member in {caller, *selected} if is_late else ():
-            member._empty.replace_pass(member._reducer.weight)
+            member.empty.replace_pass(member.reducer.weight)
 
     def _with_earlier_passes(self, due: list[Member]) -> list[int]:
-        passes = max(member.backward_passes_per_step for member in due)
+        passes = max(member.per_step for member in due)
+        set_id = due[0].synchronizer.set_id
         return [
             number
             for number, member in self.members.items()
-            if member._set_id == due[0]._set_id and member._has_earlier_passes(passes)
+            if member.synchronizer.set_id == set_id and member.has_earlier_passes(passes)
         ]
 
     def _select(
@@ -234,13 +241,9 @@ _rounds: dict[int, _Rounds] = {}  # by process set
 
 def register(member: Member) -> int:
     """Adds an optimizer to the rounds, and returns its number, which is equal on all ranks."""
-    member._reducer.assign_names()
-    number = int(member._reducer.prefix.split(".")[1])
-    rounds = _rounds_of(member._set_id)
-    if rounds.members.get(number) is not member:
-        rounds.members[number] = member
-        rounds.single_in = None
-    return number
+    member.reducer.assign_names()
+    _rounds_of(member.synchronizer.set_id).members[member.reducer.number] = member
+    return member.reducer.number
 
 
 def unregister(member: Member) -> None:
@@ -250,21 +253,26 @@ def unregister(member: Member) -> None:
             del rounds.members[number]
 
 
-def reduce_after_pass(due: list[Member]) -> None:
+def reduce_after_pass(due: Sequence[Member]) -> None:
     """Reduces these optimizers, and those that only earlier passes of the step have reached."""
-    for set_id in sorted({member._set_id for member in due}):
-        proposed = [member for member in due if member._set_id == set_id]
-        _rounds_of(set_id).run(proposed, None, for_step=False)
+    for set_id in sorted({member.synchronizer.set_id for member in due}):
+        _rounds_of(set_id).run([member for member in due if member.synchronizer.set_id == set_id])
 
 
-def reduce_in_call(member: Member, place: Place, for_step: bool) -> None:
-    """Takes part in rounds until all ranks have ended their passes and reached ``place``."""
-    rounds = _rounds_of(member._set_id)
-    member._statistics.begin_call()
-    while rounds.run([member], place, for_step) or not member._reducer.arrived:
-        if place is Place.READ and rounds.had_late_rank and member._reducer.weight != 0:
-            return  # the other ranks have reduced gradients, so their reads do not vote
-    member._empty.clear()
+def reduce_in_call(member: Member, place: Place, for_step: bool, loss_scale: float | None) -> bool:
+    """Takes part in rounds until all ranks have ended their passes and reached ``place``.
+
+    Returns whether all ranks have passed a ``loss_scale``, and the same one.
+    """
+    rounds = _rounds_of(member.synchronizer.set_id)
+    member.statistics.begin_call()
+    while True:
+        combined = rounds.run([member], place, for_step, loss_scale)
+        if member.reducer.arrived and not combined & _Flag.IN_PASS:
+            member.empty.clear()
+            return not combined & _Flag.VOTES_IN_STEP
+        if place is Place.READ and rounds.had_late_rank and member.reducer.weight != 0:
+            return False  # the other ranks have reduced gradients, so their reads do not vote
 
 
 def _rounds_of(set_id: int) -> _Rounds:
@@ -273,8 +281,23 @@ def _rounds_of(set_id: int) -> _Rounds:
     return _rounds[set_id]
 
 
+def _encode(flags: int, numbers: list[int], loss_scale: float | None, vote: Vote | None) -> bytes:
+    """Returns bytes whose bitwise OR over the ranks encodes the result of the round."""
+    optimizers = crc32(repr(numbers).encode())
+    scale = crc32(repr(loss_scale).encode()) & 0xFFFF
+    carried = b"" if vote is None else votes.encode(vote)
+    return _FORMAT.pack(flags, optimizers, optimizers ^ 0xFFFFFFFF, scale, scale ^ 0xFFFF, carried)
+
+
+def _decode(data: bytes) -> tuple[int, Vote | None]:
+    flags, ones, zeros, scale_ones, scale_zeros, carried = _FORMAT.unpack(data)
+    flags |= _Flag.DIFFERENT if ones & zeros else 0
+    flags |= _Flag.VOTES_IN_STEP if scale_ones & scale_zeros else 0
+    return flags, None if flags & (_Flag.DIFFERENT | _Flag.LACKS_VOTE) else votes.decode(carried)
+
+
 def _reduce_each(
-    members: list[Member], caller: Member, place: Place, for_step: bool
+    members: list[Member], caller: Member, place: Place, for_step: bool, carried: Vote | None
 ) -> Exception | None:
     """Returns the first error, after all members, so that no gradient stays in flight.
 
@@ -282,10 +305,10 @@ def _reduce_each(
     """
     errors = []
     for member in members:
-        if member._has_missed_pass:  # the other ranks may have clipped the result since
-            member._reducer.mark_local()
         try:
-            member._reduce_once(place, for_step and member is caller)
+            member.reduce(
+                place, for_step and member is caller, carried if member is members[0] else None
+            )
         except (HoraError, Warning) as error:
             errors.append(error)
     for each in errors:
@@ -298,9 +321,9 @@ def _start_statistics(member: Member, place: Place | None) -> int:
     """Starts the exchange of the running statistics if it is due, and returns the vote's flags."""
     if place is None or place < Place.SCALER:  # a GradScaler may skip step()
         return _Flag.BEFORE_STEP
-    if not member._statistics.start(member._reducer, member.process_set):
+    if not member.statistics.start(member.reducer, member.synchronizer.process_set):
         return _Flag.LACKS_STATISTICS
-    return _Flag.HAS_STATISTICS | (_Flag.STALE_STATISTICS if member._statistics.is_stale else 0)
+    return _Flag.HAS_STATISTICS | (_Flag.STALE_STATISTICS if member.statistics.is_stale else 0)
 
 
 def _finish_statistics(member: Member, own: int, combined: int) -> None:
@@ -308,19 +331,21 @@ def _finish_statistics(member: Member, own: int, combined: int) -> None:
     if combined & (_Flag.BEFORE_STEP | _Flag.DIFFERENT) or not combined & _Flag.HAS_STATISTICS:
         return
     if combined & _Flag.LACKS_STATISTICS:
-        lacking = _ranks_where(bool(own & _Flag.LACKS_STATISTICS), member.process_set)
+        lacking = _ranks_where(bool(own & _Flag.LACKS_STATISTICS), member.synchronizer.process_set)
         raise MismatchError(
             f"step(): the other ranks average running statistics, but there are none to average on "
             f"{lacking}. {MISMATCH_REMEDY}"
         )
     is_any_stale = bool(combined & _Flag.STALE_STATISTICS)
-    member._statistics.finish(member._reducer, member.process_set, is_any_stale=is_any_stale)
+    member.statistics.finish(
+        member.reducer, member.synchronizer.process_set, is_any_stale=is_any_stale
+    )
 
 
 def _after_shortage(members: list[Member], error: SharedOutOfMemoryError) -> Exception:
     """Discards the gradients of the round, and returns the error for the script."""
     for member in members:
-        member._discard_gradients()
+        member.discard_gradients()
     error.__traceback__ = None  # its reference cycle would keep the autograd graph alive
     return error.for_script()
 
@@ -341,9 +366,8 @@ def _ranks_where(condition: bool, process_set: ProcessSet) -> str:
 
 
 def _after_join(set_id: int) -> None:
-    _rounds_of(set_id).single_in = None  # this rank may have missed the round that changed it
     for member in _rounds_of(set_id).members.values():
-        member._statistics.forget()  # the join has completed it
+        member.statistics.forget()  # the join has completed it
     _rounds_of(set_id).had_late_rank = False
 
 

@@ -152,21 +152,8 @@ class BucketAgreement:
             raise different_trainable_error(min(disputed), names_by_rank)
 
     def _signature(self) -> _Signature:
-        # Every step runs this, so it inlines needs_bucket() and gradient_dtype().
-        return [
-            (
-                state.index,
-                state.revision,
-                p.requires_grad,
-                getattr(p, "grad_dtype", None) or p.dtype,
-                p.numel(),
-            )
-            for state in self._parameters.states
-            if (p := state.parameter).is_cuda
-            and (p.requires_grad or p.grad is not None)
-            and (state.group is None or state.group.is_bucket)
-            and not isinstance(p, UninitializedParameter)
-        ]
+        grouped = sorted(state.index for group in self._parameters.groups for state in group.states)
+        return self._parameters.records.gpu_signature(grouped, UninitializedParameter)
 
     def _apply(self, layout: _Layout) -> None:
         if layout is not self._layout:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from operator import itemgetter
 from typing import NamedTuple
 
 import torch
@@ -42,14 +41,13 @@ class ClipWatch:
         _watches.discard(self)
 
     def forget(self) -> None:
-        """Records that the script has discarded the gradients."""
+        """Records that the script has discarded the gradients, or that a vote has seen them."""
         self._clipped = {}
 
-    def take(self) -> Clipping | None:
-        """Returns the clipping of the present gradients, if any, and forgets it."""
-        if not self._clipped:
+    def find(self) -> Clipping | None:
+        """Returns the clipping of the present gradients, if any."""
+        if not (clipped := self._clipped):
             return None
-        clipped, self._clipped = self._clipped, {}
         gradients = self._gradients(list(clipped))
         if any(gradients.get(index) is not each() for index, each in clipped.items()):
             return None
@@ -60,9 +58,8 @@ class ClipWatch:
         phase = self._step.phase
         if phase in LOCAL_PHASES:  # the reducer detects every change after a backward pass
             return
-        changes = self._parameters.records.changes()
-        assigned = changes if phase in IDLE_PHASES else filter(itemgetter(1), changes)
-        if not (gradients := self._gradients([index for index, _ in assigned])):
+        assigned = self._parameters.records.assigned(includes_modified=phase in IDLE_PHASES)
+        if not (gradients := self._gradients(assigned)):
             return
         ids = set(map(id, tensors))
         gradients = {index: each for index, each in gradients.items() if id(each) in ids}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -32,11 +32,14 @@ class ErrorFeedback:
     The engine stores the residuals by operation name, and the first step assigns those names.
     ``sent``, the count of uncompressed warmup gradients, is also part of the state.
 
-    An operation on the copy of a gradient may have to be undone. From ``save`` until ``restore`` or
-    ``drop_saved``, the other methods therefore behave as if that operation had not started.
+    An operation may have to be undone. From ``save`` until it is restored or becomes final, the
+    other methods behave as if it had not started. An operation on the copy of a gradient becomes
+    final when its result is delivered. With ``is_revocable``, every operation is saved, and becomes
+    final only when the script applies the result. The methods ``after_*`` implement this rule.
     """
 
-    def __init__(self, process_set: ProcessSet, sent: Counter[str]) -> None:
+    def __init__(self, process_set: ProcessSet, sent: Counter[str], *, is_revocable: bool) -> None:
+        self.is_revocable = is_revocable
         self._process_set = process_set
         self._sent = sent
         self._prefix: str | None = None
@@ -90,11 +93,6 @@ class ErrorFeedback:
             self._is_relative = True
             scale_residuals(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
 
-    @property
-    def has_saved(self) -> bool:
-        """Whether an operation can be undone."""
-        return bool(self._saved)
-
     def save(self, name: str) -> None:
         """Copies the state of an operation that is about to start, unless there is a copy."""
         self.store.save(name)
@@ -106,19 +104,36 @@ class ErrorFeedback:
             self.store.restore(name)
             self._sent[f"{self._prefix}{name}"] = self._saved.pop(name)
         if not self._saved:
-            self.drop_saved()
+            self._make_final()
 
-    def restore_all(self) -> None:
-        """Undoes all saved operations. All ranks must do so, because that changes ``sent``."""
-        self.restore(list(self._saved))
+    def after_delivery(self) -> None:
+        """Records that the gradients have their results."""
+        if not self.is_revocable:
+            self._make_final()
 
-    def restore_residuals(self) -> None:
-        """Undoes all saved operations, except for ``sent``, so that one rank may do so alone."""
-        for name in self._saved:
-            self.store.restore(name)
-        self.drop_saved()
+    def after_use(self) -> None:
+        """Records that the script applies the results, or replaces the residuals."""
+        if self.is_revocable:
+            self._make_final()
 
-    def drop_saved(self) -> None:
+    def after_discard(self, *, on_all_ranks: bool = False) -> None:
+        """Records that the results will not be applied. One rank alone must not change ``sent``."""
+        if self.is_revocable and on_all_ranks:
+            self.restore(list(self._saved))
+        elif self.is_revocable:
+            for name in self._saved:
+                self.store.restore(name)
+            self._make_final()
+
+    def after_possible_discard(self, are_cleared: Callable[[], bool]) -> None:
+        """Calls ``after_discard`` if the script has cleared the gradients without the optimizer.
+
+        Later steps would otherwise apply the part of those gradients that a codec has not sent.
+        """
+        if self.is_revocable and self._saved and are_cleared():
+            self.after_discard()
+
+    def _make_final(self) -> None:
         """Makes the saved operations final. Their copies are reused in the next step."""
         self._saved.clear()
         self.store.drop_saved()

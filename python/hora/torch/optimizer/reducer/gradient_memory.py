@@ -10,14 +10,22 @@ import torch
 from hora import _core
 from hora.torch.operations.checksums import checksum
 from hora.torch.operations.tensor_lists import are_zero, clone_all, copy_all
-from hora.torch.operations.tensors import has_aliases
+from hora.torch.operations.tensors import storage_use_count
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 
 
 def make_sender(records: _core.GradientRecords, options: _core.Options) -> _core.GradientSender:
     """Returns a sender that uses the functions of this module."""
     return _core.GradientSender(
-        records, options, _memory_checksum, has_aliases, clone_all, copy_all, _defer_copy
+        records,
+        options,
+        checksum=_memory_checksum,
+        use_count=storage_use_count,
+        clone_all=clone_all,
+        copy_all=copy_all,
+        multiply_all=torch._foreach_mul_,
+        zero_all=torch._foreach_zero_,
+        defer_copy=_defer_copy,
     )
 
 
@@ -26,8 +34,6 @@ def gradient_checksum(gradient: torch.Tensor) -> int:
     if gradient.is_sparse:
         gradient = gradient.coalesce()
         return (checksum(gradient.indices()) + checksum(gradient.values())) % (1 << 32)
-    if _is_plain_memory(gradient):  # every step of wrap_optimizer reads all gradients
-        return _core.checksum([gradient])
     with torch._C.DisableTorchFunctionSubclass():
         return checksum(gradient.detach().resolve_conj().resolve_neg())
 
@@ -72,17 +78,6 @@ def _is_on_gpu(gradient: torch.Tensor) -> bool:
 
 def _values_of(gradient: torch.Tensor) -> torch.Tensor:
     return gradient.coalesce().values() if gradient.is_sparse else gradient
-
-
-def _is_plain_memory(gradient: torch.Tensor) -> bool:
-    """Returns whether the host's memory holds the values as they are, and in their order."""
-    return (
-        type(gradient) is torch.Tensor
-        and gradient.is_cpu
-        and gradient.layout is torch.strided
-        and gradient.is_contiguous()
-        and not (gradient.requires_grad or gradient.is_conj() or gradient.is_neg())
-    )
 
 
 def _memory_checksum(gradient: torch.Tensor) -> int:

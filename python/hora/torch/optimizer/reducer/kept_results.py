@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import weakref
-from itertools import islice
+from itertools import compress, islice
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -13,6 +13,7 @@ from hora.torch.optimizer.reducer.phase import REDUCED_PHASES, StepPhase
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters, weak_callback
 
 _SAMPLE_NUMEL = 64
+_is_on_cpu = attrgetter("parameter.is_cpu")
 
 
 class Results(NamedTuple):
@@ -33,7 +34,6 @@ class KeptResults:
         self._parameters = parameters
         self._step = step
         self._recorded: Results | None = None  # set once the gradients hold something else
-        self._tensors: dict[int, weakref.ref[torch.Tensor]] = {}  # of the recorded, kept results
         self._nonzero: frozenset[int] = frozenset()  # some results that are not all zeros
         self._inspected_pass: int | None = None  # autograd's ID of a backward pass
 
@@ -47,10 +47,18 @@ class KeptResults:
         """Whether a backward pass has followed a result that the script had kept."""
         return self._recorded is not None and bool(self._recorded.kept)
 
+    def may_be_discarded(self) -> bool:
+        """Returns False if the script has discarded no result since a pass. Waits for no GPU."""
+        if self._recorded is None:
+            return self._step.phase in REDUCED_PHASES
+        if self._recorded.discarded or self._parameters.records.freed():
+            return True
+        return bool(self._find_cleared(None))
+
     def forget(self) -> None:
         """Ends the tracking of the present results."""
         self._recorded = None
-        self._tensors = {}
+        self._parameters.records.watch([])
         self._nonzero = frozenset()
         self._watch_passes(False)
 
@@ -59,7 +67,7 @@ class KeptResults:
 
         One would not do, because a backward pass may add to it before the next hook looks.
         """
-        states = reversed(self._parameters.states)
+        states = filter(_is_on_cpu, reversed(self._parameters.states))
         nonzero = (state.index for state in states if _begins_nonzero(state.parameter.grad))
         self._nonzero = frozenset(islice(nonzero, 2))
 
@@ -67,7 +75,7 @@ class KeptResults:
         """Records that the optimizer discards all gradients."""
         if self._recorded is not None or self._step.phase in REDUCED_PHASES:
             self._recorded = Results(discarded=frozenset(range(len(self._parameters.states))))
-            self._tensors = {}
+            self._parameters.records.watch([])
 
     def on_first_pass(self, index: int) -> None:
         """Records the results when a backward pass has accumulated its first gradient."""
@@ -76,7 +84,7 @@ class KeptResults:
         self._recorded = self._inspect(index)
         settings = self._parameters.settings
         if not settings.has_views and settings.on_gradient is None:  # these replace gradients
-            self._tensors = {i: weakref.ref(self._gradient(i)) for i in self._recorded.kept}
+            self._parameters.records.watch(list(self._recorded.kept))
         self._watch_passes(self.are_accumulated)
 
     def find(self) -> Results:
@@ -86,7 +94,7 @@ class KeptResults:
         if cleared := self._find_cleared(None):
             return Results(discarded=cleared)
         if self._recorded is not None:
-            freed = {i for i, tensor in self._tensors.items() if not self._is_gradient(i, tensor())}
+            freed = frozenset(self._parameters.records.freed())
             return Results(self._recorded.kept - freed, self._recorded.discarded | freed)
         kept, discarded = self._inspect(None)
         # It makes no difference whether a rank keeps zeros.
@@ -106,7 +114,7 @@ class KeptResults:
         self._inspected_pass = current_pass
         if self.are_accumulated and (cleared := self._find_cleared(index)):
             self._recorded = Results(discarded=cleared)
-            self._tensors = {}
+            self._parameters.records.watch([])
 
     def _find_cleared(self, accumulated: int | None) -> frozenset[int]:
         """Returns the sampled results if all gradients but ``accumulated`` are zeros now.
@@ -114,25 +122,23 @@ class KeptResults:
         The values also show a write through ``.data``. The search stops at the first other value.
         """
         sampled = self._nonzero - {accumulated}
-        others = [state for state in self._parameters.states if state.index != accumulated]
-        if sampled and are_all_cleared(state.parameter.grad for state in reversed(others)):
+        others = (
+            state for state in reversed(self._parameters.states) if state.index != accumulated
+        )
+        if sampled and are_all_cleared(state.parameter.grad for state in others):
             return sampled
         return frozenset()
 
     def _inspect(self, accumulated: int | None) -> Results:
         """Compares the gradients with the results. A pass has added to ``accumulated``."""
         changes = dict(self._parameters.records.changes(accumulated))
-        kept: set[int] = set()
-        modified: dict[int, torch.Tensor] = {}
-        discarded = {index for index, is_replaced in changes.items() if is_replaced}
-        present = [s.index for s in self._parameters.states if s.parameter.grad is not None]
-        for index in set(present) - discarded:
-            if index not in changes:
-                kept.add(index)
-            elif index != accumulated:
-                modified[index] = self._gradient(index)
-            elif len(present) == 1:  # no other gradient shows whether it was zeroed or clipped
-                discarded.add(index)
+        present = self._parameters.records.present()
+        kept = set(present) - changes.keys()
+        discarded = set(compress(changes, changes.values()))
+        changed = (changes.keys() - discarded).intersection(present)
+        modified = {index: self._gradient(index) for index in changed if index != accumulated}
+        if len(present) == 1:  # no other gradient shows whether it was zeroed or clipped
+            discarded |= changed - modified.keys()
         cleared = find_cleared(modified)
         return Results(
             frozenset(kept | (modified.keys() - cleared)), frozenset(discarded | cleared)
@@ -142,9 +148,6 @@ class KeptResults:
         gradient = self._parameters.states[index].parameter.grad
         assert gradient is not None
         return gradient
-
-    def _is_gradient(self, index: int, tensor: torch.Tensor | None) -> bool:
-        return tensor is not None and tensor is self._parameters.states[index].parameter.grad
 
 
 def _begins_nonzero(gradient: torch.Tensor | None) -> bool:

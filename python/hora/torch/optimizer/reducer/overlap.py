@@ -31,13 +31,13 @@ class OverlapPolicy:
         *,
         has_views: bool,
         has_listener: bool,
-        ends_with_pass: bool,
+        owns_gradients: bool,
     ) -> None:
         """With any of these flags, CPU gradients are reduced in place, like those on a GPU."""
         self.requested = requested
         self.is_enabled = has_listener
         self._encoding = encoding
-        self._owns_gradients = has_listener or ends_with_pass  # the script sees no local gradient
+        self._owns_gradients = has_listener or owns_gradients  # the script sees no local gradient
         self._is_in_place = has_views or self._owns_gradients
         self._repetitions = 0
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import compress, repeat
+from operator import attrgetter, not_
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -24,7 +26,6 @@ class ParameterState:
     encoding: GradientEncoding
     is_direct: bool  # the sender may submit the gradient without Python
     group: GradientGroup | None = None
-    revision: int = 0  # how often the parameter was replaced
     view: torch.Tensor | None = None  # stores the gradient; the script gets only aliases of it
     overlap: Overlap = Overlap.NONE  # what its hook sends
 
@@ -163,3 +164,10 @@ def in_memory_order(gradient: torch.Tensor) -> torch.Tensor:
 def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
     """Returns the dtype of a parameter's gradient, which ``grad_dtype`` can override."""
     return getattr(parameter, "grad_dtype", None) or parameter.dtype
+
+
+def gradient_dtypes(parameters: Sequence[torch.Tensor]) -> set[torch.dtype]:
+    """Returns each ``gradient_dtype`` of the parameters, and runs no Python code per parameter."""
+    declared = list(map(getattr, parameters, repeat("grad_dtype"), repeat(None)))
+    undeclared = compress(parameters, map(not_, declared))
+    return {*filter(None, declared), *map(attrgetter("dtype"), undeclared)}

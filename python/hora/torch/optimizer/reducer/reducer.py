@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -17,6 +19,7 @@ from hora.torch.optimizer.reducer.access_watch import AccessWatch
 from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.clip_watch import Clipping, ClipWatch
+from hora.torch.optimizer.reducer.contract import Contract
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.gradient_memory import are_all_cleared
@@ -35,7 +38,6 @@ from hora.torch.optimizer.reducer.phase import (
 from hora.torch.optimizer.reducer.reductions import Reductions
 from hora.torch.optimizer.reducer.step_guard import StepGuard
 from hora.torch.optimizer.reducer.tracked_parameters import (
-    HookFilter,
     HookSettings,
     TrackedParameters,
     weak_callback,
@@ -85,11 +87,12 @@ class GradientReducer:
     A ``listener`` receives every ready gradient and submits groups itself; ``finish`` only waits.
     With a ``custom`` reduction, gradients accumulate without limit until ``finish`` calls it.
 
-    A ``hook_filter`` receives the calls of the hooks, and its owner reduces at the end of each
-    backward pass. All gradients are then reduced in place, and one that no rank has stays None.
+    With ``on_unknown_pass``, the owner counts whole backward passes. A hook calls that function
+    unless it runs between ``open_pass`` and ``close_pass``.
 
     Attributes:
         matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
+        number: Identifies the optimizer in its process set; -1 until ``assign_names``.
         arrived: Whether the last ``agree`` found all ranks at this rank's place, or further.
         feedback: The residuals of the codec.
         shortage: Whether this rank lacks the memory for the reduction.
@@ -97,19 +100,22 @@ class GradientReducer:
 
     def __init__(
         self,
-        next_prefix: Callable[[], str],
+        next_number: Callable[[], int],
         encoding: GradientEncoding,
-        passes: int,
+        contract: Contract,
         *,
+        passes: int,
         active: bool = True,
         overlaps: bool | None = None,
         has_views: bool = False,
         bucket_cap_mb: float = DEFAULT_BUCKET_CAP_MB,
         listener: Listener | None = None,
         custom: CustomReduction | None = None,
-        hook_filter: HookFilter | None = None,
+        on_unknown_pass: Callable[[], None] | None = None,
     ) -> None:
-        self._next_prefix = next_prefix
+        self._next_number = next_number
+        self.number = -1
+        self._contract = contract
         self._encoding = encoding
         self._listener = None if listener is None else weak_callback(listener)
         self._custom = None if custom is None else weak_callback(custom)
@@ -119,7 +125,7 @@ class GradientReducer:
             encoding,
             has_views=has_views,
             has_listener=self._has_listener,
-            ends_with_pass=hook_filter is not None,
+            owns_gradients=contract.owns_gradients,
         )
         settings = HookSettings(
             is_active=active,
@@ -132,11 +138,13 @@ class GradientReducer:
             on_ready=weak_callback(self._on_ready),
             on_further_pass=weak_callback(self._on_further_pass),
             on_suspend=weak_callback(self._on_suspend),
-            hook_filter=None if hook_filter is None else weak_callback(hook_filter),
+            on_unknown_pass=None if on_unknown_pass is None else weak_callback(on_unknown_pass),
         )
-        self._tracked = TrackedParameters(encoding, self._step, self._overlap, settings)
+        self._tracked = TrackedParameters(encoding, self._step, self._overlap, settings, contract)
         self.matches = self._tracked.records.holds
-        self.feedback = ErrorFeedback(encoding.process_set, encoding.sent)
+        self.feedback = ErrorFeedback(
+            encoding.process_set, encoding.sent, is_revocable=contract.may_undo_reductions
+        )
         # A listener waits for one group at a time, so its ranks could not agree on the layouts.
         self._reductions = Reductions(
             self._tracked, encoding, self.feedback, keeps_layouts=not self._has_listener
@@ -160,7 +168,8 @@ class GradientReducer:
         self._warnings = UsageWarnings(self._tracked, encoding.is_average)
         self._reads = AccessWatch()
         self._clips = ClipWatch(self._tracked, self._step)
-        if active and settings.ends_with_pass:
+        self._clipping: Clipping | None = None  # what the last ``propose`` has found
+        if active and contract.watches_clipping:
             self._clips.start()
         self._step_guard: StepGuard | None = None
 
@@ -169,12 +178,12 @@ class GradientReducer:
     @property
     def parameters(self) -> list[torch.Tensor]:
         """The parameters, in the order in which they were added."""
-        return [state.parameter for state in self._tracked.states]
+        return self._tracked.parameters.copy()
 
     @property
     def names(self) -> list[str]:
         """The parameters' names, in the same order."""
-        return [state.name for state in self._tracked.states]
+        return self._tracked.names.copy()
 
     @property
     def names_by_parameter(self) -> dict[torch.Tensor, str]:
@@ -192,10 +201,10 @@ class GradientReducer:
         return [state.parameter for each in TrackedParameters.instances for state in each.states]
 
     @staticmethod
-    def hooked_parameters() -> set[torch.Tensor]:
-        """Returns the parameters of the reducers in this process that are not suspended."""
-        active = (each for each in TrackedParameters.instances if not each.is_suspended)
-        return {state.parameter for each in active for state in each.states}
+    def hooked_parameters() -> set[int]:
+        """Returns the ``id`` of each parameter of the reducers that are not suspended."""
+        active = (each.parameters for each in TrackedParameters.instances if not each.is_suspended)
+        return set(map(id, chain.from_iterable(active)))
 
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Returns the parameters that require grad, each with the name of its operation."""
@@ -248,7 +257,8 @@ class GradientReducer:
     def assign_names(self) -> None:
         """Assigns the prefix of the operation names, which otherwise happens at first use."""
         if not self._tracked.prefix:
-            self._tracked.set_prefix(self._next_prefix())
+            self.number = self._next_number()
+            self._tracked.set_prefix(f"DistributedOptimizer.{self.number}.")
             self.feedback.set_prefix(self.prefix)
             self.update_overlap()
             self._tracked.records.remember()
@@ -261,11 +271,11 @@ class GradientReducer:
         """Makes ``allocate_views`` replace all views; symmetric memory belongs to one group."""
         self._tracked.renew_views()
 
-    def close(self) -> str:
-        """Removes the hooks, and returns the prefix of the operation names for a successor."""
+    def close(self) -> int:
+        """Removes the hooks, and returns ``number`` for a successor."""
         self.assign_names()
         self.release()
-        return self.prefix
+        return self.number
 
     def release(self) -> None:
         """Removes the hooks. Unlike ``close``, it takes no number from the ranks' sequence."""
@@ -346,9 +356,9 @@ class GradientReducer:
         self._tracked.configure()
         self._abandon_passes()
 
-    def guard_step(self, optimizer: torch.optim.Optimizer, call: str) -> StepGuard:
+    def guard_step(self, optimizer: torch.optim.Optimizer) -> StepGuard:
         """Makes the wrapped optimizer reject the steps of a loop that never reduces."""
-        self._step_guard = StepGuard(optimizer, self._step, call)
+        self._step_guard = StepGuard(optimizer, self._step, self._contract.call)
         return self._step_guard
 
     def set_gradient_callback(self, method: Callable[[torch.Tensor], None]) -> None:
@@ -408,10 +418,8 @@ class GradientReducer:
         if self.pending or not self._encoding.is_average:
             return self.pending
         phase = self._step.phase
-        states = self._tracked.states
-        return phase is Phase.ACCUMULATING or any(
-            (is_replaced or phase is Phase.ZEROED) and states[index].parameter.grad is not None
-            for index, is_replaced in self._tracked.records.changes()
+        return phase is Phase.ACCUMULATING or bool(
+            self._tracked.records.assigned(includes_modified=phase is Phase.ZEROED)
         )
 
     def before_access(self, reduce: Callable[[], None]) -> None:
@@ -441,13 +449,13 @@ class GradientReducer:
     def start_next_step(self) -> None:
         """Marks the gradients as applied, so that the next step reduces again."""
         self._step.advance(Event.STEP)
-        if self._tracked.settings.ends_with_pass:
-            self.feedback.drop_saved()
+        self.feedback.after_use()
         self._results.forget()
         self._warnings.forget_result()
 
     def after_zero_grad(self) -> None:
         """Records that the optimizer has cleared the gradients."""
+        self.feedback.after_discard()
         self._results.on_zero_grad()
         self._clips.forget()
         self._step.advance(Event.ZERO_GRAD)
@@ -458,6 +466,7 @@ class GradientReducer:
     def load_residuals(self, state: dict[str, Any]) -> None:
         """Loads the state of ``feedback``, which makes the copies in flight stale."""
         self._reductions.abandon()
+        self.feedback.after_use()
         self.feedback.load_state_dict(state)
 
     def _reject_change_in_flight(self, call: str) -> None:
@@ -501,20 +510,44 @@ class GradientReducer:
 
     # --- the reduction ---------------------------------------------------------------------------
 
-    def agree(self, place: Place, may_submit: bool, *, is_synchronized: bool) -> bool:
+    def propose(self, place: Place, *, is_synchronized: bool) -> Vote:
+        """Returns this rank's vote. It does not communicate, and the caller may drop the vote."""
+        self._reads.stop()
+        self._clipping = self._clips.find()
+        if self._step.is_due(is_synchronized):
+            return self._vote_on_local_gradients(place)
+        return self._voter.on_reduced_gradients(place, reads_all=False)
+
+    def send_with_vote(self, own: Vote) -> None:
+        """Submits the plain gradients that are due, if that is safe before the vote has ended."""
+        tracked = self._tracked
+        # A reduction in place cannot be repeated, so it must not include another rank's copy.
+        is_safe = tracked.are_direct and not (tracked.without_view or self._vote.may_send_copies)
+        if own.is_due and is_safe:
+            tracked.sender.send_remaining()
+
+    def agree(
+        self, place: Place, may_submit: bool, *, is_synchronized: bool, combined: Vote | None = None
+    ) -> bool:
         """Returns whether the ranks must reduce. Collective; ``finish`` or ``skip`` then follows.
 
         Args:
             place: The call in which this rank votes.
             may_submit: ``finish`` will follow, so plain gradients may be sent with the vote.
             is_synchronized: The script has declared that the gradients are reduced.
+            combined: The result, if the caller has just exchanged what ``propose`` has returned.
         """
         self._reads.stop()
         if self._tracked.is_suspended:
             self._tracked.claim_gradients()
         self.assign_names()
         try:
-            decision, disputed = self._decide(place, may_submit, is_synchronized)
+            if combined is None:
+                own = self.propose(place, is_synchronized=is_synchronized)
+                meanwhile = partial(self.send_with_vote, own) if may_submit else None
+                combined = self._voter.exchange(own, meanwhile)
+            self._vote = combined
+            decision, disputed = self._decide(place, is_due=self._step.is_due(is_synchronized))
         except HoraError:
             self.discard()
             self._reductions.discard_copies()  # they have failed with the vote
@@ -577,27 +610,22 @@ class GradientReducer:
         if self._vote.place < Place.STEP:  # otherwise all ranks apply them at once
             self._results.sample()
 
-    def _decide(
-        self, place: Place, may_submit: bool, is_synchronized: bool
-    ) -> tuple[Decision, frozenset[int]]:
-        """Votes, and prepares the reduction, if there is one.
+    def _decide(self, place: Place, *, is_due: bool) -> tuple[Decision, frozenset[int]]:
+        """Acts on the combined vote, and prepares the reduction, if there is one.
 
         Also returns the reduced gradients that some ranks have kept and others have discarded.
         """
-        is_due = self._step.is_due(is_synchronized)
         is_average = self._encoding.is_average
-        clipping = self._clips.take()
-        if is_due:
-            self._vote_on_local_gradients(place, may_submit, clipping)
-        else:
-            self._vote_on_reduced_gradients(place, reads_all=False)
+        clipping = self._clipping
+        self._clips.forget()
         if clipping is not None and clipping.has_effect and self._vote.checksums_differ:
             self._clips.stop()
             self._warnings.on_assigned_gradients_clipped()
         decision = decide(self._vote, is_average)
         is_stale = self._vote.is_stale  # a rank in join() takes part only in the first vote
         if decision is Decision.COMPARE_ALL:
-            self._vote_on_reduced_gradients(place, reads_all=True)
+            own = self._voter.on_reduced_gradients(place, reads_all=True)
+            self._vote = self._voter.exchange(own)
             decision = decide(self._vote, is_average)
         if decision in (Decision.SKIP, Decision.RAISE_DIVERGED):
             if is_stale:
@@ -607,24 +635,21 @@ class GradientReducer:
         if not is_due:
             self._tracked.separate_gradients()
         disputed: frozenset[int] = frozenset()
-        if is_stale or self._vote.is_irregular or self._vote.is_kept:
+        if is_stale or self._vote.is_irregular or self._vote.may_be_disputed:
             combined = self._vote_on_parameters()
             disputed = combined.kept & combined.discarded
         if decision is Decision.REDUCE and self._vote.is_due:
             self._overlap.count_success()
         return decision, disputed
 
-    def _vote_on_local_gradients(
-        self, place: Place, may_submit: bool, clipping: Clipping | None
-    ) -> None:
+    def _vote_on_local_gradients(self, place: Place) -> Vote:
         tracked = self._tracked
-        sender = self._tracked.sender
-        sender.flush()
+        tracked.sender.flush()
         own = self._voter.on_local_gradients(place)
-        if clipping is not None:
-            own = own.with_checksum(clipping.checksum)
+        if self._clipping is not None:
+            own = own.with_checksum(self._clipping.checksum)
         # At the end of a backward pass, only autograd and hooks can have changed a gradient.
-        if not (own.is_invalid or (tracked.settings.ends_with_pass and place is Place.READ)):
+        if not (own.is_invalid or (self._contract.owns_gradients and place is Place.READ)):
             self._warnings.before_reduction()
         if self.shortage.has_failed_pass and own.needs_buckets:
             self.shortage.check_fusion_buffer(tracked.states, tracked.settings.bucket_bytes or 0)
@@ -634,14 +659,7 @@ class GradientReducer:
             self.shortage.record(error)
         if self.shortage.cause:  # no operation may be left for a placeholder
             own = own._replace(is_invalid=True)
-        submits = may_submit and tracked.are_direct and not tracked.without_view
-        # A reduction in place cannot be repeated, so it must not include another rank's copy.
-        submits = submits and not self._vote.may_send_copies
-        self._vote = self._voter.exchange(own, sender.send_remaining if submits else None)
-
-    def _vote_on_reduced_gradients(self, place: Place, *, reads_all: bool) -> None:
-        own = self._voter.on_reduced_gradients(place, reads_all=reads_all)
-        self._vote = self._voter.exchange(own)
+        return own
 
     def _vote_on_parameters(self) -> ParameterVote:
         """Finds the frozen parameters that take part, and discards the stale reductions."""
@@ -681,8 +699,7 @@ class GradientReducer:
     def _discarded_error(self, index: int) -> UsageError:
         is_here = index in self._results.find().discarded
         name = self._tracked.states[index].name
-        ends_with_pass = self._tracked.settings.ends_with_pass
-        return discarded_result_error(name, is_here=is_here, ends_with_pass=ends_with_pass)
+        return discarded_result_error(name, is_here=is_here, contract=self._contract)
 
     # --- the ways in which backward passes end ---------------------------------------------------
 
@@ -753,6 +770,8 @@ class GradientReducer:
     def _on_first_ready(self) -> None:
         self._buckets.drop_after_reset()
         self._step.on_last_pass()
+        if self._contract.owns_gradients and self._overlap.is_enabled:  # a reduction will follow
+            self._reductions.start_weights()
 
     def _on_ready(self, index: int) -> None:
         state = self._tracked.states[index]
@@ -788,7 +807,15 @@ class GradientReducer:
         if is_group_lost or not self._reductions.is_any_sent(self._tracked.states):
             self._fail()
 
-    # --- for the owner of a hook filter ----------------------------------------------------------
+    # --- for an owner that counts whole passes ---------------------------------------------------
+
+    def open_pass(self, *, reduces: bool) -> None:
+        """Lets the hooks work without Python. Unless the pass ``reduces``, they send nothing."""
+        self._tracked.collector.open_pass(may_send=reduces and not self._tracked.is_shared)
+
+    def close_pass(self) -> list[int]:
+        """Returns the indices of the gradients that the pass has accumulated."""
+        return self._tracked.collector.close_pass()
 
     @property
     def is_suspended(self) -> bool:
@@ -799,18 +826,13 @@ class GradientReducer:
         """Returns whether the reduction of a gradient has started."""
         return self._tracked.sender.is_sent(index)
 
-    def is_exclusive(self, index: int) -> bool:
-        """Returns whether no later hook and no other reducer will access a ready gradient."""
-        return self._tracked.is_exclusive(index)
-
     def mark_local(self) -> None:
         """Makes the next vote reduce the gradients, even if they are reduced already."""
         self._step.advance(Event.PASS)
 
     def has_changed_gradients(self) -> bool:
         """Returns whether a gradient that exists has changed since the last reduction."""
-        states = self._tracked.states
-        return any(states[i].parameter.grad is not None for i, _ in self._tracked.records.changes())
+        return bool(self._tracked.records.assigned(includes_modified=True))
 
     def accept_changes(self) -> None:
         """Keeps the next vote from treating the present changes as those of the script."""
@@ -819,12 +841,9 @@ class GradientReducer:
         self._clips.forget()
 
     def undo_discarded_reductions(self) -> None:
-        """Restores the residuals if the script has cleared reduced gradients without a step.
-
-        Later steps would otherwise apply the part of those gradients that a codec has not sent.
-        """
-        if self.feedback.has_saved and are_all_cleared(each.grad for each in self.parameters):
-            self.feedback.restore_residuals()
+        """Restores the residuals if the script has cleared reduced gradients without a step."""
+        gradients = (each.grad for each in self._tracked.parameters)
+        self.feedback.after_possible_discard(partial(are_all_cleared, gradients))
 
     # --- for strategies --------------------------------------------------------------------------
 

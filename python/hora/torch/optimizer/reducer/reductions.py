@@ -72,7 +72,7 @@ class Reductions:
     """Starts reductions, checks that their gradients are unchanged, and delivers or discards them.
 
     ``_core.GradientSender`` owns the memory of all of them, and submits the plain gradients. This
-    class submits the rest: sparse, compressed, weighted, grouped and missing gradients.
+    class submits the rest: sparse, compressed, grouped and missing gradients, and weighted copies.
 
     Attributes:
         weight: This rank's weight in averages; None while all ranks count equally.
@@ -94,15 +94,23 @@ class Reductions:
         self._feedback = feedback
         self._keeps_layouts = keeps_layouts
         self.weight: float | None = None
-        ends_with_pass = parameters.settings.ends_with_pass
-        self.shortage = MemoryShortage(encoding.process_set, is_enabled=ends_with_pass)
-        self._factor = WeightFactor(parameters.states, encoding.op_options, feedback)
+        is_reported = parameters.contract.reports_memory_shortage
+        self.shortage = MemoryShortage(encoding.process_set, is_enabled=is_reported)
+        self._factor = WeightFactor(parameters, encoding.op_options, feedback)
         self._encoded: dict[int, _Encoded] = {}  # by parameter index
         self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
         self._agreed = _REGULAR  # what the ranks have found out about single parameters
         self._is_abandoned = False  # all that the hooks have started is stale
 
     # --- start -----------------------------------------------------------------------------------
+
+    def start_weights(self) -> None:
+        """Starts the exchange of the ranks' weights, so that the hooks need not call Python."""
+        with suppress(HoraError):  # the first submission raises it
+            if self.weight is not None and self._factor.has_step_factor(
+                self._parameters.prefix, self.weight
+            ):
+                self._step_factor()
 
     def start_from_hook(self, state: ParameterState) -> None:
         """Starts the reduction of a ready gradient, or of the group that it completes."""
@@ -154,16 +162,18 @@ class Reductions:
 
         ``omitted`` has the names of parameters without a group whose gradients stay local.
         """
+        if self.weight is not None:
+            self._step_factor()  # another rank's hook may have started the exchange of the weights
         if not omitted and self._sender.send_remaining() and self._agreed is _REGULAR:
             return
-        self._step_factor()  # another rank's hook may have started the exchange of the weights
+        self._step_factor()  # rescales the residuals, even without a weight
         if self.shortage.has_failed_pass:
             self._allocate_zeros()
         for group in self._parameters.groups:
             self.start_group(group)
         for bucket in self._parameters.buckets:  # an outdated bucket may have sent some members
             self._start(list(filter(self._is_missing, bucket.states)), bucket, Overlap.NONE)
-        for state in self._parameters.states:
+        for state in self._states_except(self._sender.sent()):
             if state.name not in omitted:
                 self.start_single(state)
 
@@ -219,7 +229,7 @@ class Reductions:
 
     def sent(self) -> frozenset[int]:
         """Returns what this rank has submitted since the last reduction."""
-        sent = frozenset(s.index for s in self._parameters.states if self._sender.is_sent(s.index))
+        sent = frozenset(self._sender.sent())
         return sent | {WHOLE_STEP} if self._factor.is_sent else sent
 
     def withdrawable(self) -> frozenset[int]:
@@ -335,21 +345,22 @@ class Reductions:
             except HoraError as error:
                 errors[index] = error.with_traceback(None)  # no cycle may keep the pass alive
             del self._encoded[index]
+        weighted = [] if self.weight is None else self._sender.multiplied(indices)
         errors |= self._sender.deliver(indices)
-        if not self._parameters.settings.ends_with_pass:  # the script may yet discard the results
-            self._feedback.drop_saved()
+        self._feedback.after_delivery()
         has_mismatch = any(isinstance(error, MismatchError) for error in errors.values())
         self.shortage.raise_if_on_any_rank(self._parameters.prefix, has_mismatch=has_mismatch)
         if errors:
             self._handle_errors(errors)
-        if delivered and (divisor := self._factor.divisor()) is not None:
+        if (delivered or weighted) and (divisor := self._factor.divisor()) is not None:
             # Aliases leave the version counters alone, which gradients in flight may share.
-            divide_all([_values_of(state.gradient_to_reduce()) for state in delivered], divisor)
+            weighted += [_values_of(state.gradient_to_reduce()) for state in delivered]
+            divide_all(weighted, divisor)
 
     def clear_unused(self) -> None:
         """Removes the zeros that a group or a bucket has reduced for an unused parameter."""
-        for state in self._parameters.states if self._agreed is not _REGULAR else ():
-            if self._is_unused(state):
+        if self._parameters.contract.leaves_unused_none and self._agreed is not _REGULAR:
+            for state in self._states_except(self._agreed.with_gradient):
                 state.parameter.grad = None
 
     def reset(self) -> None:
@@ -371,6 +382,10 @@ class Reductions:
                     state.gradient_to_reduce()
         except OutOfMemoryError as error:
             self.shortage.record(error)
+
+    def _states_except(self, indices: Iterable[int]) -> list[ParameterState]:
+        states = self._parameters.states
+        return [states[index] for index in sorted(set(range(len(states))).difference(indices))]
 
     def _has_started(self) -> bool:
         return self._factor.is_started or bool(self._sender.copies())
@@ -396,7 +411,7 @@ class Reductions:
 
     def _is_unused(self, state: ParameterState) -> bool:
         """Returns whether the ranks have agreed that the parameter's gradient is None."""
-        is_known = self._parameters.settings.ends_with_pass and self._agreed is not _REGULAR
+        is_known = self._parameters.contract.leaves_unused_none and self._agreed is not _REGULAR
         return is_known and state.index not in self._agreed.with_gradient
 
     def _encoding_by_key(self) -> Callable[[str], GradientEncoding]:
@@ -486,7 +501,7 @@ class Reductions:
             codec = state.encoding.codec_for(state.parameter)
             key = self._parameters.key(state.name)
             if codec is not None and self._encoding.sent[key] < codec.warmup:
-                if self._parameters.settings.ends_with_pass:
+                if self._feedback.is_revocable:
                     self._feedback.save(state.name)
                 self._encoding.sent[key] += 1
                 codec = None
@@ -520,7 +535,7 @@ class Reductions:
         """Starts one operation, which reduces the tensors in place."""
         name, states, options, residual_names = operation
         if residual_names:
-            may_be_undone = is_copy or self._parameters.settings.ends_with_pass
+            may_be_undone = is_copy or self._feedback.is_revocable
             self._prepare_residuals(operation, may_be_undone=may_be_undone)
         if all(map(self._keeps_layout, states)):
             tensors = list(map(in_memory_order, tensors))

@@ -38,10 +38,10 @@ class StepGuard:
         elif not self._hooks and _supports_hooks(self._optimizer):
             self._hooks.append(self._optimizer.register_step_pre_hook(self._check))
 
-    def require_use(self, hooked_parameters: Callable[[], set[torch.Tensor]]) -> None:
+    def require_use(self, hooked_parameters: Callable[[], set[int]]) -> None:
         """Rejects later steps if the script drops the wrapper before ``mark_used``.
 
-        ``hooked_parameters`` returns the parameters of other wrappers, which permit a step.
+        ``hooked_parameters`` returns the IDs of other wrappers' parameters, which permit a step.
         """
         self._final_checks.append(partial(_reject_unwrapped, hooked_parameters))
 
@@ -66,9 +66,9 @@ def _reject_unreduced(
 
 
 def _reject_unwrapped(
-    hooked_parameters: Callable[[], set[torch.Tensor]], optimizer: torch.optim.Optimizer, *_: Any
+    hooked_parameters: Callable[[], set[int]], optimizer: torch.optim.Optimizer, *_: Any
 ) -> None:
-    if hooked_parameters().isdisjoint(parameters_of(optimizer)):
+    if hooked_parameters().isdisjoint(map(id, parameters_of(optimizer))):
         raise UsageError(
             "step(): the script has discarded the result of wrap_optimizer, so each rank would "
             "train its own model. Write optimizer = hvd.wrap_optimizer(optimizer, model)"

@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Any, ClassVar
 
 import torch
@@ -16,6 +17,7 @@ from hora import _core
 from hora.codecs import Codec
 from hora.errors import UsageError
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
+from hora.torch.optimizer.reducer.contract import Contract
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.gradient_memory import make_sender
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
@@ -23,8 +25,7 @@ from hora.torch.optimizer.reducer.parameter_state import GradientGroup, Paramete
 from hora.torch.optimizer.reducer.phase import Phase, StepPhase
 from hora.torch.optimizer.reducer.usage_errors import SHARED_CAUSE
 
-# Receives a parameter's index, its hook and the parameter, and decides whether to call the hook.
-HookFilter = Callable[[int, Callable[[torch.Tensor], None], torch.Tensor], None]
+_requires_grad = attrgetter("parameter.requires_grad")
 
 
 @dataclass(slots=True)
@@ -43,12 +44,7 @@ class HookSettings:
     on_suspend: Callable[[], None]  # another reducer takes over a parameter
     on_gradient: Callable[[int], None] | None = None  # may replace the gradient
     on_every_pass: Callable[[int], None] | None = None  # precedes on_gradient
-    hook_filter: HookFilter | None = None
-
-    @property
-    def ends_with_pass(self) -> bool:
-        """Whether the reduction ends with the backward pass, as with ``wrap_optimizer``."""
-        return self.hook_filter is not None
+    on_unknown_pass: Callable[[], None] | None = None  # set if the owner counts whole passes
 
 
 class TrackedParameters:
@@ -57,6 +53,7 @@ class TrackedParameters:
     Attributes:
         prefix: The prefix of the operation names; empty until ``set_prefix``.
         settings: ``configure`` applies changes to them.
+        parameters: The parameter of each of the ``states``, and likewise ``names``.
         groups: The groups that the script or a strategy has declared.
         buckets: The groups of the other GPU parameters, on which the ranks have agreed.
         without_view: The parameters whose gradient view is not allocated yet.
@@ -70,17 +67,21 @@ class TrackedParameters:
         step: StepPhase,
         overlap: OverlapPolicy,
         settings: HookSettings,
+        contract: Contract,
     ) -> None:
+        self.contract = contract
         self._encoding = encoding
         self._step = step
         self._overlap = overlap
         self.settings = settings
         self.prefix = ""
         self.states: list[ParameterState] = []
+        self.parameters: list[torch.Tensor] = []
+        self.names: list[str] = []
         self.groups: list[GradientGroup] = []
         self.buckets: list[GradientGroup] = []
         self._may_all_be_direct = True
-        self._is_weighted = False  # Python multiplies each gradient by the weight
+        self._is_weighted = False
         self.hooks: dict[int, RemovableHandle] = {}  # by parameter index
         self.without_view: list[ParameterState] = []
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
@@ -96,6 +97,8 @@ class TrackedParameters:
             on_ready=settings.on_ready,
             on_further_pass=settings.on_further_pass,
             on_foreign=weak_callback(self._move_into_view),
+            on_unknown_pass=settings.on_unknown_pass,
+            is_last_hook=partial(_is_last_hook, self.parameters, self.hooks),
         )
         self.configure()
         weakref.finalize(self, _remove_hooks, self.hooks).atexit = False
@@ -103,7 +106,7 @@ class TrackedParameters:
 
     @property
     def are_direct(self) -> bool:
-        """Whether the sender may submit every gradient without Python."""
+        """Whether the sender may submit every gradient as it is, without Python."""
         return self._may_all_be_direct and not self._is_weighted
 
     @property
@@ -114,8 +117,9 @@ class TrackedParameters:
     def configure(self) -> None:
         """Passes ``settings`` to the hooks."""
         settings = self.settings
-        on_gradient = _in_turn(settings.on_every_pass, settings.on_gradient)
-        self.collector.configure(settings.passes, settings.counts_passes, on_gradient)
+        self.collector.configure(
+            settings.passes, settings.counts_passes, settings.on_gradient, settings.on_every_pass
+        )
 
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int, may_be_direct: bool) -> None:
         """Adds a parameter, without a hook so far."""
@@ -123,6 +127,8 @@ class TrackedParameters:
         is_direct = may_be_direct and encoding.is_plain
         state = ParameterState(len(self.states), name, parameter, sparse_dim, encoding, is_direct)
         self.states.append(state)
+        self.parameters.append(parameter)
+        self.names.append(name)
         self._may_all_be_direct &= is_direct
         self._register_parameter(state)
         self._without_hook.append(state)
@@ -135,8 +141,7 @@ class TrackedParameters:
             self.hooks.pop(state.index).remove()
             self._without_hook.append(state)
         state.encoding = self._encoding.for_parameter(state.name, parameter)
-        state.parameter = parameter
-        state.revision += 1
+        state.parameter = self.parameters[state.index] = parameter
         state.view = None
         self._register_parameter(state)
         if self.settings.has_views and state not in self.without_view:
@@ -184,14 +189,12 @@ class TrackedParameters:
         """Tells the sender the names of these gradients, and how to send them."""
         for state in states:
             state.overlap = self._overlap.overlap_of(state)
-            is_direct = state.is_direct and not self._is_weighted
-            self.sender.set_route(state.index, self.key(state.name), is_direct, state.overlap)
+            self.sender.set_route(state.index, self.key(state.name), state.is_direct, state.overlap)
 
     def set_weighted(self, is_weighted: bool) -> None:
-        """Routes all gradients through Python while the rank has a weight."""
-        if is_weighted != self._is_weighted:
-            self._is_weighted = is_weighted
-            self.update_routes(self.states)
+        """Records whether the rank has a weight, by which the gradients must be multiplied."""
+        self._is_weighted = is_weighted
+        self.sender.set_weighted(is_weighted)
 
     def disable_direct_path(self, states: Sequence[ParameterState]) -> None:
         """Routes these gradients through Python from now on."""
@@ -203,11 +206,11 @@ class TrackedParameters:
         """Suspends the hooks of the reducers that share a parameter, and registers its own.
 
         The script may have dropped the other optimizer, which a reference cycle keeps alive.
-        If both reduce at the end of a pass, the other one continues for its further parameters.
+        If both contracts permit it, the other one continues for its further parameters.
         """
         own = {state.parameter for state in self.states}
         for other in self._rivals():
-            may_share = self.settings.ends_with_pass and other.settings.ends_with_pass
+            may_share = self.contract.shares_parameters and other.contract.shares_parameters
             if may_share and any(state.parameter not in own for state in other.states):
                 self._sharing.add(other)
                 other._sharing.add(self)
@@ -219,12 +222,10 @@ class TrackedParameters:
         self.is_suspended = False
         self.register_hooks()
 
-    def is_exclusive(self, index: int) -> bool:
-        """Returns whether no later hook and no other reducer will access a ready gradient."""
-        if self._sharing and not all(other.is_suspended for other in self._sharing):
-            return False
-        hooks = self.states[index].parameter._post_accumulate_grad_hooks
-        return bool(next(reversed(hooks)) == self.hooks[index].id)
+    @property
+    def is_shared(self) -> bool:
+        """Whether the hooks of another reducer access some of the gradients."""
+        return bool(self._sharing) and not all(other.is_suspended for other in self._sharing)
 
     def claim_gradients(self) -> None:
         """Like ``claim``, but raises ``UsageError`` if a gradient cannot be reduced twice."""
@@ -236,7 +237,9 @@ class TrackedParameters:
 
     def register_hooks(self) -> None:
         """Hooks the trainable parameters that have no hook yet, such as newly unfrozen ones."""
-        if not self._without_hook or self.is_suspended or not self.settings.is_active:
+        if self.is_suspended or not self.settings.is_active:
+            return
+        if not any(map(_requires_grad, self._without_hook)):
             return
         candidates, self._without_hook = self._without_hook, []
         for state in candidates:
@@ -245,8 +248,6 @@ class TrackedParameters:
                 continue
             register = state.parameter.register_post_accumulate_grad_hook
             hook = self.collector.hook(state.index)
-            if self.settings.hook_filter is not None:
-                hook = partial(self.settings.hook_filter, state.index, hook)
             self.hooks[state.index] = register(hook)  # type: ignore[no-untyped-call]
 
     def close(self) -> None:
@@ -308,17 +309,10 @@ def weak_callback(method: Callable[..., None]) -> Callable[..., None]:
     return call
 
 
-def _in_turn(
-    first: Callable[[int], None] | None, second: Callable[[int], None] | None
-) -> Callable[[int], None] | None:
-    if first is None or second is None:
-        return first or second
-
-    def call(index: int) -> None:
-        first(index)
-        second(index)
-
-    return call
+def _is_last_hook(
+    parameters: list[torch.Tensor], hooks: dict[int, RemovableHandle], index: int
+) -> bool:
+    return bool(next(reversed(parameters[index]._post_accumulate_grad_hooks)) == hooks[index].id)
 
 
 def _remove_hooks(hooks: dict[int, RemovableHandle]) -> None:

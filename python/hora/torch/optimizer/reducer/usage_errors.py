@@ -10,6 +10,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hora.diagnosis.advice import BACKWARD_PASS_REMEDY
 from hora.errors import MismatchError, UsageError
+from hora.torch.optimizer.reducer.contract import REDUCES_IN_BACKWARD, Contract
 from hora.torch_patches import callers
 
 SHARED_CAUSE = (
@@ -46,12 +47,12 @@ def in_flight_error(call: str, *, has_listener: bool) -> UsageError:
     )
 
 
-def discarded_result_error(name: str, *, is_here: bool, ends_with_pass: bool) -> UsageError:
+def discarded_result_error(name: str, *, is_here: bool, contract: Contract) -> UsageError:
     """Returns the error for a reduced gradient that only some ranks have discarded."""
     ranks = ("this rank", "another") if is_here else ("another rank", "this one")
     remedy = (
         BACKWARD_PASS_REMEDY
-        if ends_with_pass
+        if contract is REDUCES_IN_BACKWARD
         else (
             "To retry a backward pass on one rank, call zero_grad() without synchronize(). "
             'Iterating over "params" in optimizer.param_groups also reduces, so do that on all '

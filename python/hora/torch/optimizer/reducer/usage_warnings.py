@@ -7,6 +7,7 @@ import weakref
 import torch
 
 from hora._internal.script_warnings import warn
+from hora.torch.optimizer.reducer.contract import REDUCES_IN_BACKWARD
 from hora.torch.optimizer.reducer.gradient_memory import are_all_cleared
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE, is_in_ddp
@@ -38,7 +39,7 @@ class UsageWarnings:
     def __init__(self, parameters: TrackedParameters, is_average: bool) -> None:
         self._parameters = parameters
         self._is_average = is_average
-        self._ends_with_pass = parameters.settings.ends_with_pass
+        self._contract = parameters.contract
         self._messages: list[str] = []
         self._has_reported_change = False
         self._summed: weakref.ref[torch.Tensor] | None = None  # a result that must not grow
@@ -51,7 +52,8 @@ class UsageWarnings:
         if modified is not None and not are_all_cleared(s.parameter.grad for s in states):
             self._has_reported_change = True
             is_ddp = is_in_ddp(states[modified].parameter)
-            clipped = _LOCAL_SUMS + _CLIPPED if self._ends_with_pass else _CLIPPED + _ALTERNATIVE
+            is_wrapped = self._contract is REDUCES_IN_BACKWARD
+            clipped = _LOCAL_SUMS + _CLIPPED if is_wrapped else _CLIPPED + _ALTERNATIVE
             self._messages.append(f"{_CHANGED}: {DDP_CAUSE}" if is_ddp else clipped)
         summed = None if self._summed is None else self._summed()
         if summed is not None and any(summed is state.parameter.grad for state in states):
@@ -67,8 +69,7 @@ class UsageWarnings:
             gradients = (state.parameter.grad for state in self._parameters.states)
             self._summed = next((weakref.ref(x) for x in gradients if x is not None), None)
         while self._messages:
-            call = "wrap_optimizer" if self._ends_with_pass else "DistributedOptimizer"
-            warn(f"{call}: {self._messages.pop(0)}", RuntimeWarning)
+            warn(f"{self._contract.call}: {self._messages.pop(0)}", RuntimeWarning)
 
     def forget_result(self) -> None:
         """Records that the reduced gradients were applied or cleared."""

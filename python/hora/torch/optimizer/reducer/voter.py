@@ -66,6 +66,7 @@ class Voter:
             is_stale=bool(self._stale),
             is_invalid=bool(self.invalid),
             is_kept=self._results.are_accumulated,
+            may_be_discarded=self._results.may_be_discarded(),
             needs_buckets=self._buckets.is_outdated(),
         )
 
@@ -73,25 +74,15 @@ class Voter:
         """Returns the vote of a rank whose reduced gradients the script may have changed."""
         self._stale = self._reductions.find_stale()
         self.invalid = []
-        states = self._parameters.states
-        is_replaced = dict(self._parameters.records.changes())  # has each changed gradient
-        checksum = 0
-        is_unread = False
-        on_gpu: dict[str, list[torch.Tensor]] = {}  # by name
-        for state in states:
-            if (gradient := state.parameter.grad) is None:
-                continue
-            # A write through .data leaves the version unchanged, so every CPU gradient is read.
-            # Reading a GPU's gradients would make the host wait, for example after every clipping.
-            if not (gradient.is_cpu or reads_all or is_replaced.get(state.index)):
-                is_unread = True
-            elif gradient.is_cuda and type(gradient) is torch.Tensor:
-                on_gpu[state.name] = _dense_parts(gradient.detach())
-            else:
-                checksum += crc32(state.name.encode(), gradient_checksum(gradient))
-        if on_gpu:
-            checksum += gpu_checksum(part for name in sorted(on_gpu) for part in on_gpu[name])
-        are_replaced = all(is_replaced.get(state.index) for state in states if state.can_train)
+        parameters = self._parameters
+        is_replaced = dict(parameters.records.changes())  # has each changed gradient
+        # A write through .data leaves the version unchanged, so every CPU gradient is read.
+        checksum, elsewhere = parameters.records.checksum(parameters.names, gradient_checksum)
+        # Reading a GPU's gradients would make the host wait, for example after every clipping.
+        read = elsewhere if reads_all else list(filter(is_replaced.get, elsewhere))
+        checksum += self._device_checksum(read)
+        trainable = (state.index for state in parameters.states if state.can_train)
+        are_replaced = any(is_replaced.values()) and all(map(is_replaced.get, trainable))
         return Vote(
             place,
             self._overlap.may_send_copies,
@@ -100,8 +91,9 @@ class Voter:
             is_changed=bool(is_replaced),
             is_unchanged=not is_replaced,
             is_kept=not (are_replaced or self._results.are_discarded),
+            may_be_discarded=True,
             needs_buckets=self._buckets.is_outdated(),
-            is_unread=is_unread,
+            is_unread=len(read) < len(elsewhere),
         ).with_checksum(checksum)
 
     def exchange(self, own: Vote, meanwhile: Callable[[], object] | None = None) -> Vote:
@@ -113,13 +105,11 @@ class Voter:
 
     def exchange_parameters(self) -> ParameterVote:
         """Returns the combined vote on each parameter. Collective."""
-        states = self._parameters.states
         order = self._order()
         results = self._results.find()
-        with_gradient = frozenset(s.index for s in states if s.parameter.grad is not None)
-        is_ignored = self._parameters.settings.ends_with_pass and self._reductions.weight == 0
+        is_ignored = self._parameters.contract.leaves_unused_none and self._reductions.weight == 0
         own = ParameterVote(
-            with_gradient=frozenset() if is_ignored else with_gradient,
+            with_gradient=frozenset(() if is_ignored else self._parameters.records.present()),
             sent=self._reductions.sent(),
             gathered=self._reductions.gathered(),
             stale=frozenset(self._stale),
@@ -151,18 +141,35 @@ class Voter:
 
     def _order(self) -> list[int]:
         """Returns the indices of the parameters in an order that is the same on all ranks."""
-        states = sorted(self._parameters.states, key=lambda state: state.name)
-        return [WHOLE_STEP, *(state.index for state in states)]
+        names = self._parameters.names
+        return [WHOLE_STEP, *sorted(range(len(names)), key=names.__getitem__)]
+
+    def _device_checksum(self, indices: list[int]) -> int:
+        """Returns the checksum of gradients that are not on the CPU. Waits for their device."""
+        checksum = 0
+        on_gpu: dict[str, list[torch.Tensor]] = {}  # by name
+        for state in map(self._parameters.states.__getitem__, indices):
+            gradient = state.parameter.grad
+            assert gradient is not None
+            if gradient.is_cuda and type(gradient) is torch.Tensor:
+                on_gpu[state.name] = _dense_parts(gradient.detach())
+            else:
+                checksum += crc32(state.name.encode(), gradient_checksum(gradient))
+        if on_gpu:
+            checksum += gpu_checksum(part for name in sorted(on_gpu) for part in on_gpu[name])
+        return checksum
 
     def _is_irregular(self) -> bool:
         parameters = self._parameters
-        for state in parameters.states if parameters.settings.ends_with_pass else ():
-            if state.parameter.grad is None and state.parameter.requires_grad:
+        frozen = set(parameters.records.frozen())
+        if frozen or parameters.contract.leaves_unused_none:
+            present = parameters.records.present()
+            if frozen and not frozen.isdisjoint(present + parameters.sender.sent()):
+                return True
+            is_any_missing = len(frozen) + len(present) < len(parameters.states)
+            if is_any_missing and parameters.contract.leaves_unused_none:
                 return True
         is_sent = parameters.sender.is_sent
-        for index in parameters.records.frozen():
-            if parameters.states[index].parameter.grad is not None or is_sent(index):
-                return True
         return any(
             len({is_sent(state.index) for state in group.states if state.can_train}) > 1
             for group in parameters.groups

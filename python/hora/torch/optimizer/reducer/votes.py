@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from enum import IntEnum, auto
 from functools import lru_cache
+from itertools import compress
 from struct import Struct
 from typing import NamedTuple
 
 _FORMAT = Struct("<HII")  # one bit for each place and each flag; the two checksum fields
 _CHECKSUM_MASK = (1 << 32) - 1
-VOTE_BITS = 8 * _FORMAT.size
+VOTE_BYTES = _FORMAT.size
+VOTE_BITS = 8 * VOTE_BYTES
 
 # In a ParameterVote, this index stands for the step as a whole. If it is stale, so are all copies.
 # If it is sent, a hook has started the exchange of the ranks' weights.
@@ -38,6 +40,7 @@ class Vote(NamedTuple):
     is_irregular: bool = False  # requires_grad does not tell which gradients take part
     is_stale: bool = False  # a copy in flight is not what the rank would send now
     is_kept: bool = False  # the script has not discarded all results of the last reduction
+    may_be_discarded: bool = False  # it may have discarded one of them
     needs_buckets: bool = False  # the buckets of the GPU gradients are missing or outdated
 
     # The fields of a rank with local gradients.
@@ -63,6 +66,11 @@ class Vote(NamedTuple):
     def checksums_differ(self) -> bool:
         """Whether a bit is set in one rank's checksum and clear in another's."""
         return bool(self.checksum_ones & self.checksum_zeros)
+
+    @property
+    def may_be_disputed(self) -> bool:
+        """Whether some ranks may have kept a result that others have discarded."""
+        return self.is_kept and self.may_be_discarded
 
 
 _FLAGS = [name for name, default in Vote()._asdict().items() if default is False]
@@ -113,7 +121,7 @@ def decide(combined: Vote, is_average: bool) -> Decision:
 
 
 class ParameterVote(NamedTuple):
-    """The further vote after ``is_stale``, ``is_irregular`` or ``is_kept``: sets of indices."""
+    """The further vote, which finds the parameters that a flag concerns: sets of indices."""
 
     with_gradient: frozenset[int] = frozenset()
     sent: frozenset[int] = frozenset()
@@ -124,11 +132,11 @@ class ParameterVote(NamedTuple):
 
     def encode(self, order: list[int]) -> bytes:
         """Returns one byte per parameter, with one bit per field."""
-        return bytes(sum(1 << bit for bit, field in enumerate(self) if i in field) for i in order)
+        flags = (int.from_bytes(bytes(map(field.__contains__, order)), "big") for field in self)
+        return sum(each << bit for bit, each in enumerate(flags)).to_bytes(len(order), "big")
 
     @classmethod
     def decode(cls, data: bytes, order: list[int]) -> ParameterVote:
         """Inverts ``encode``."""
-        pairs = list(zip(order, data, strict=True))
         masks = (1 << bit for bit in range(len(cls._fields)))
-        return cls(*(frozenset(i for i, bits in pairs if bits & mask) for mask in masks))
+        return cls(*(frozenset(compress(order, map(mask.__and__, data))) for mask in masks))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -26,7 +27,8 @@ from hora.torch.operations.submission import Options, start_group_in_place
 from hora.torch.operations.tensor_lists import divide_all, multiply_all
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore, pack_all
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
-from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
+from hora.torch.optimizer.reducer.parameter_state import gradient_dtypes
+from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 
 # An operation in flight, and the function that decodes each of its tensors afterwards.
 Started = tuple[Handle[Any], list[Restore | None]]
@@ -161,9 +163,9 @@ class WeightFactor:
     """Owns the factor by which a reducer multiplies the gradients of a step. Not thread-safe."""
 
     def __init__(
-        self, states: Sequence[ParameterState], op_options: Options, feedback: ErrorFeedback
+        self, parameters: TrackedParameters, op_options: Options, feedback: ErrorFeedback
     ) -> None:
-        self._states = states  # shared with the reducer, which may append
+        self._parameters = parameters
         self._op_options = op_options
         self._feedback = feedback
         self._step_factor: list[float | None] = []
@@ -183,6 +185,7 @@ class WeightFactor:
             self._start_exchange(prefix, weight)
             self._divides = not self._needs_normalization()
             self._step_factor = [weight if self._divides else self._normalize(weight, self._mean)]
+            self._parameters.sender.set_factor(self._step_factor[0])
         return self._step_factor[0]
 
     def has_step_factor(self, prefix: str, weight: float | None) -> bool:
@@ -219,6 +222,7 @@ class WeightFactor:
         mean = self._mean
         self._mean = None
         self._step_factor = []
+        self._parameters.sender.set_factor(None)
         if mean is not None:
             with suppress(HoraError):
                 mean.wait()
@@ -229,15 +233,16 @@ class WeightFactor:
 
     def _normalize(self, weight: float | None, mean: MeanWeight | None) -> float | None:
         value = 1.0 if weight is None or mean is None else mean.wait()
-        if self._states[0].encoding.may_use_codec:  # reading the loss scale waits for the GPU
+        if self._parameters.states[
+            0
+        ].encoding.may_use_codec:  # reading the loss scale waits for the GPU
             self._feedback.rescale(value)
         return None if weight is None else weight / value
 
     def _needs_normalization(self) -> bool:
-        return any(
-            state.encoding.is_lossy or gradient_dtype(state.parameter) == torch.half
-            for state in self._states
-        )
+        encodings = set(map(attrgetter("encoding"), self._parameters.states))
+        is_lossy = any(each.is_lossy for each in encodings)
+        return is_lossy or torch.half in gradient_dtypes(self._parameters.parameters)
 
 
 def averaged_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:

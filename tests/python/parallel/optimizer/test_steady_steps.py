@@ -1,0 +1,115 @@
+"""The work of a steady step of wrap_optimizer, and what its fewer votes still guarantee."""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+import torch
+from support.training import steady_steps
+
+# The number of votes in a step of each loop.
+VOTES = {
+    "plain": 2,
+    "scheduler_and_model_zero_grad": 2,
+    "no_sync": 2,
+    "clipping": 2,
+    "weights": 2,
+    "frozen_half": 2,
+    "half_outside_the_optimizer": 2,
+    "scaler_step": 2,
+    "accumulation": 3,  # two passes
+    "unscale_and_clip": 3,  # the script may change the gradients before and after unscale_()
+    "unused_block": 3,  # the ranks find the parameters that none of them has used
+    "two_optimizers": 4,
+}
+
+
+@pytest.fixture(autouse=True)
+def _without_other_optimizers():
+    """Those of earlier tests would add work, and their finalizers could run during a step."""
+    gc.collect()
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_step_runs_no_python_code_per_gradient(hvd, overlap):
+    for loop in VOTES:
+        small, large = (steady_steps.python_lines(loop, blocks, overlap) for blocks in (2, 6))
+        assert small.total() > 0
+        assert not large - small, loop
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_step_has_one_vote_per_call(hvd, overlap):
+    assert {loop: steady_steps.votes(loop, overlap) for loop in VOTES} == VOTES
+
+
+class NoisyScaler(torch.amp.GradScaler):
+    def unscale_(self, optimizer):
+        super().unscale_(optimizer)
+        self.after_unscale()
+
+
+class NoisyWrapper:
+    def __init__(self, optimizer, before_step):
+        self.optimizer = optimizer
+        self.before_step = before_step
+
+    def __getattr__(self, name):
+        return getattr(self.optimizer, name)
+
+    def step(self):
+        self.before_step()
+        self.optimizer.step()
+
+
+@pytest.mark.parametrize(
+    "case", ["before step", "after unscale", "subclass", "wrapper", "patch", "one rank unscales"]
+)
+def test_scaler_step_averages_a_term_that_each_rank_adds(hvd, case):
+    parameter = torch.nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.SGD([parameter], lr=1)
+    optimizer = stepped = hvd.wrap_optimizer(optimizer, torch.nn.ParameterList([parameter]))
+    scaler = (NoisyScaler if case == "subclass" else torch.amp.GradScaler)("cpu", init_scale=4)
+
+    def add_term(scale=1):
+        parameter.grad.data.add_(scale * hvd.rank())
+
+    scaler.after_unscale = add_term
+    if case == "wrapper":
+        stepped = NoisyWrapper(optimizer, add_term)
+    if case == "patch":
+        step = optimizer.step
+        optimizer.step = lambda: (add_term(), step())
+    for _ in range(3):
+        optimizer.zero_grad()
+        scaler.scale(parameter.sum()).backward()
+        if case == "before step":
+            add_term(scale=4)
+        if case == "after unscale" or (case == "one rank unscales" and hvd.rank() > 0):
+            scaler.unscale_(optimizer)
+            add_term()
+        scaler.step(stepped)
+        scaler.update()
+    assert parameter.tolist() == pytest.approx([-3 * (1 + (hvd.size() - 1) / 2)] * 2)
+
+
+def test_replicas_stay_equal_with_different_loss_scales(hvd):
+    training = steady_steps.Training(1)
+    training.scaler = torch.amp.GradScaler("cpu", init_scale=2 ** (1 + hvd.rank()))
+    for _ in range(3):
+        training.run("scaler_step")
+    weights = torch.nn.utils.parameters_to_vector(training.model.parameters()).detach()
+    assert torch.equal(weights, hvd.broadcast(weights, 0))
+
+
+def test_step_after_one_that_the_scaler_has_skipped_compares_the_gradients(hvd):
+    parameter = torch.nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.SGD([parameter], lr=1)
+    optimizer = hvd.wrap_optimizer(optimizer, torch.nn.ParameterList([parameter]))
+    scaler = torch.amp.GradScaler("cpu")
+    scaler.scale(parameter.sum() * torch.inf).backward()
+    scaler.step(optimizer)
+    parameter.grad.fill_(1 + hvd.rank())
+    optimizer.step()
+    assert parameter.tolist() == pytest.approx([-(hvd.size() + 1) / 2] * 2)
