@@ -137,7 +137,8 @@ def fork_ranks(
         network: The hosts.
         ranks_per_host: The number of ranks on h1, h2, and so on.
         variables: Additional environment variables.
-        divides_cores: Whether each host is bound to its share of the cores.
+        divides_cores: Whether each rank is bound to its share of its host's share of the cores.
+            The ranks of a host with fewer cores than ranks use all of them.
         timeout_s: How long a call waits for the next reply.
         parent: One process that starts the ranks, so that they have its interpreter and packages.
     """
@@ -162,8 +163,10 @@ def fork_ranks(
     try:
         for host, count in enumerate(ranks_per_host):
             name = network.names[host]
-            cores = network.cores(name) if divides_cores else os.sched_getaffinity(0)
             for local_rank in range(count):
+                cores = network.cores(name) if divides_cores else sorted(os.sched_getaffinity(0))
+                if divides_cores and len(cores) >= count:
+                    cores = cores[local_rank::count]
                 own = {"RANK": len(pids), "GROUP_RANK": host}
                 own |= {"LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": count}
                 environment = shared | {key: str(value) for key, value in own.items()}

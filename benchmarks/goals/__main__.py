@@ -29,6 +29,7 @@ from benchmarks.goals import (
     report,
     results,
     scaling_goals,
+    step_cost_goals,
 )
 from benchmarks.goals.measure import Bench, GoalFunction
 from benchmarks.goals.paired import MIN_TURNS
@@ -44,7 +45,7 @@ def goals_of(*modules: ModuleType) -> dict[str, GoalFunction]:
 # Each suite publishes its figures to results/SUITE.json.
 SUITES = {
     "comparisons": goals_of(
-        scaling_goals, network_goals, cluster_goals, host_goals, recovery_goals
+        scaling_goals, step_cost_goals, network_goals, cluster_goals, host_goals, recovery_goals
     ),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
@@ -52,7 +53,11 @@ SUITES = {
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
 PUBLISHED = ["comparisons", "A2", "B2", "S1", "S2"]  # these fill every table of the manual
 CHOICES = ", ".join([*SUITES, *GOALS])
-OPTIONAL_LIBRARIES = [x for x in LIBRARIES if x != "hora" and results.NO_COMMUNICATION not in x]
+OPTIONAL_LIBRARIES = [
+    name
+    for name, library in LIBRARIES.items()
+    if library.api and name != "hora" and (name == results.REFERENCE or not library.is_reference)
+]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -73,8 +78,9 @@ def parse_arguments() -> argparse.Namespace:
         "--reference-python",
         metavar="PYTHON",
         default="",
-        help="an interpreter with an earlier hora, which then also takes turns between hosts. "
-        "Without it, only H5 and T5 compare with an earlier hora, and build it",
+        help="an interpreter with hora 0.6 or later. Between hosts, each variant of hora then also "
+        "runs on that version. Without it, only H5 and T5 compare with an earlier hora, "
+        "and build it",
     )
     parser.add_argument(
         "--turns", type=int, metavar="N", help="timed steps per library between hosts, and kills"
@@ -85,7 +91,8 @@ def parse_arguments() -> argparse.Namespace:
         default=[],
         choices=OPTIONAL_LIBRARIES,
         metavar="LIBRARY",
-        help="omit a library from the steps between hosts, except in T10; repeatable: %(choices)s",
+        help="omit a library from the steps between hosts, except in T10; repeatable: %(choices)s. "
+        f"'{results.REFERENCE}' omits every variant on the earlier version",
     )
     args = parser.parse_args()
     args.goals = [name for each in args.goals for name in SUITES.get(each, [each])]

@@ -14,7 +14,7 @@ from benchmarks.goals import worker
 from benchmarks.goals.jobs import JobPool, JobSpec, launch_parent
 from benchmarks.goals.paired import Figures, Samples
 from benchmarks.goals.peers import UnavailableError
-from benchmarks.goals.results import KIB, Row, Tables, format_value
+from benchmarks.goals.results import KIB, REFERENCE, Row, Tables, format_value
 
 TURN_S = 0.02  # approximate length of a turn, unless MIN_CALLS take longer
 MIN_CALLS = 2
@@ -131,6 +131,7 @@ class Bench(ExitStack):
         """Returns the process that forks the ranks of the earlier version, for all goals."""
         if not (self._parent and self._parent.connections):
             self._parent = self.enter_context(launch_parent(self.reference_python))
+            print(f"{'':14}{REFERENCE}: {self._parent.call(worker.describe_hora)[0]}", flush=True)
         return self._parent
 
     @contextmanager
@@ -144,12 +145,23 @@ class Bench(ExitStack):
             self.has_failed = True
             self._note("FAILED", str(error))
 
-    def record(self, table: str, case: str, values: dict[str, float], unit: str = "s") -> None:
-        """Adds a row to a published table, with the differences if ``values`` are ``Figures``."""
+    def record(
+        self,
+        table: str,
+        case: str,
+        values: dict[str, float],
+        unit: str = "s",
+        *,
+        margins: dict[str, float] | None = None,
+    ) -> None:
+        """Prints and keeps a table's row, with the differences if ``values`` are ``Figures``."""
         differences = values.differences if isinstance(values, Figures) else {}
-        row = Row(dict(values), unit, differences=differences)
+        row = Row(dict(values), unit, differences=differences, margins=margins or {})
         self._outcome.tables.setdefault(table, {})[case] = row
-        figures = ", ".join(f"{name} {format_value(x, unit)}" for name, x in values.items())
+        intervals = {name: f" ± {format_value(x, unit)}" for name, x in row.margins.items()}
+        figures = ", ".join(
+            f"{name} {format_value(x, unit)}{intervals.get(name, '')}" for name, x in values.items()
+        )
         print(f"{'':14}{table}, {case}: {figures}".replace("`", ""), flush=True)
         for name, others in differences.items():
             texts = (f"{other}: {x.in_percent_of(values[other])}" for other, x in others.items())

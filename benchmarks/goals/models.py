@@ -120,8 +120,18 @@ def transformer() -> nn.Module:
     return nn.Sequential(*(nn.TransformerEncoderLayer(512, 8, **options) for _ in range(4)))
 
 
-def sequence_batch() -> Batch:
-    return torch.randn(4, 96, 512), torch.randn(4, 96, 512)
+def tiny_layers(tensors: int) -> nn.Module:
+    """Returns linear layers of width 16, with ``tensors`` weights and biases in all."""
+    layers = [nn.Linear(16, 16) for _ in range(tensors // 2)]
+    # With the default weights, most gradients would underflow to zeros, which the transport omits.
+    for layer in layers:
+        nn.init.orthogonal_(layer.weight)
+        nn.init.zeros_(layer.bias)
+    return nn.Sequential(*layers)
+
+
+def sequence_batch(size: int = 4) -> Batch:
+    return torch.randn(size, 96, 512), torch.randn(size, 96, 512)
 
 
 def image_batch() -> Batch:
@@ -151,6 +161,8 @@ ADAMW = partial(torch.optim.AdamW, lr=1e-4)
 DIGITS = Workload("digits MLP", small_mlp, digits_batch, functional.nll_loss, SGD)
 RESNET18 = Workload("ResNet-18", resnet18, image_batch, functional.cross_entropy, SGD)
 TRANSFORMER = Workload("Transformer", transformer, sequence_batch, functional.mse_loss, SGD)
+# Its short computation adds little noise to the time of the communication.
+SHORT_TRANSFORMER = replace(TRANSFORMER, make_batch=partial(sequence_batch, 1))
 GPT = Workload("small GPT", partial(SmallGPT, 4, 128, 4, 64), text_batch, next_byte_loss, ADAMW)
 WIDE = Workload("28 MB MLP", wide_mlp, partial(vector_batch, 64), functional.mse_loss, SGD)
 WIDE_ADAMW = replace(
@@ -173,3 +185,14 @@ LARGE_ADAMW = Workload(
     functional.mse_loss,
     ADAMW,
 )
+
+
+def tiny_layers_workload(tensors: int) -> Workload:
+    """Returns a step whose time depends on the number of its gradients, not on their bytes."""
+    return Workload(
+        f"{tensors} tiny tensors",
+        partial(tiny_layers, tensors),
+        partial(vector_batch, 4, 16),
+        functional.mse_loss,
+        partial(torch.optim.SGD, lr=1e-5, foreach=True),
+    )

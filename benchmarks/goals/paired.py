@@ -18,12 +18,16 @@ Samples = dict[str, list[float]]  # by library, with one value per turn
 
 
 @dataclass(frozen=True)
-class Difference:
-    """The mean difference within a turn. Its confidence interval is ``mean ± margin``."""
+class Estimate:
+    """A figure from several turns. Its confidence interval is ``mean ± margin``."""
 
     mean: float
     margin: float
     turns: int
+
+
+class Difference(Estimate):
+    """The mean difference within a turn."""
 
     @property
     def is_tie(self) -> bool:
@@ -65,12 +69,28 @@ class Figures(dict[str, float]):
                 own[other] = difference(samples[name], samples[other])
 
 
+def estimate(values: Sequence[float]) -> Estimate:
+    """Returns the mean of one value per turn, with the interval of Student's t-test."""
+    standard_error = statistics.stdev(values) / math.sqrt(len(values))
+    margin = critical_value(len(values) - 1) * standard_error
+    return Estimate(statistics.fmean(values), margin, len(values))
+
+
 def difference(first: Sequence[float], second: Sequence[float]) -> Difference:
     """Returns ``first`` minus ``second``, with the interval of Student's paired t-test."""
-    gaps = [a - b for a, b in zip(first, second, strict=True)]
-    standard_error = statistics.stdev(gaps) / math.sqrt(len(gaps))
-    margin = critical_value(len(gaps) - 1) * standard_error
-    return Difference(statistics.fmean(gaps), margin, len(gaps))
+    return Difference(**vars(estimate([a - b for a, b in zip(first, second, strict=True)])))
+
+
+def ratio(first: Sequence[float], second: Sequence[float]) -> Estimate:
+    """Returns the mean of ``first`` over that of ``second``, with the delta method's interval.
+
+    The interval includes the noise of both means. It is too narrow if the mean of ``second`` is
+    not several times as large as its own margin.
+    """
+    base = statistics.fmean(second)
+    value = statistics.fmean(first) / base
+    residual = difference(first, [value * each for each in second])
+    return Estimate(value, residual.margin / abs(base), residual.turns)
 
 
 @functools.cache

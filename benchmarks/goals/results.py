@@ -25,8 +25,8 @@ WITHOUT_TLS = "hora without TLS"
 OPTIMIZER = "DistributedOptimizer"
 OPTIMIZER_WITHOUT_TLS = "DistributedOptimizer without TLS"
 HORA_VARIANTS = ("hora", WITHOUT_TLS, OPTIMIZER, OPTIMIZER_WITHOUT_TLS)
-REFERENCE = "earlier hora"  # its training steps use DistributedOptimizer
-REFERENCE_WITHOUT_TLS = "earlier hora without TLS"
+EARLIER = {name: f"earlier {name}" for name in HORA_VARIANTS}  # the same on the earlier version
+REFERENCE = EARLIER["hora"]
 DDP_ON_HORA = "DDP on hora"
 DDP_ON_GLOO = "DDP on Gloo"
 GLOO_FP16 = "Gloo with `fp16_compress_hook`"
@@ -44,6 +44,7 @@ class Row:
     unit: str = "s"
     run: str = ""  # the date, commit, release and machine
     differences: Differences = field(default_factory=dict)
+    margins: dict[str, float] = field(default_factory=dict)  # of the values' own intervals
 
     def difference(self, name: str, other: str) -> Difference | None:
         """Returns the figure of ``name`` minus that of ``other``, if it has an interval."""
@@ -77,11 +78,11 @@ def format_value(value: float, unit: str) -> str:
     if unit == TRIPS:
         return f"{value:.1f} {unit}"
     if unit == "s":
-        value, unit = (1e6 * value, "µs") if value < 1e-3 else (1e3 * value, "ms")
+        value, unit = (1e6 * value, "µs") if abs(value) < 1e-3 else (1e3 * value, "ms")
     elif unit == "B":
         value = value / MIB
         unit = "MiB"
-    number = f"{value:,.0f}" if value >= 100 else f"{round(value, 3):.3g}"
+    number = f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 3):.3g}"
     return f"{number}{unit}" if unit[:1] in ("", "×", "%") else f"{number} {unit}"
 
 
@@ -105,7 +106,7 @@ def _row(saved: dict[str, Any]) -> Row:
 
 
 def _saved_fields(item: Row | Difference) -> dict[str, Any]:
-    return {name: value for name, value in vars(item).items() if name != "differences" or value}
+    return {name: value for name, value in vars(item).items() if value != {}}
 
 
 def save(path: Path, tables: Tables, run: str) -> None:

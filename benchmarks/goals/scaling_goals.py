@@ -27,13 +27,12 @@ from benchmarks.goals.results import (
     ALLREDUCE_BYTES,
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    EARLIER,
     HORA_VARIANTS,
     HOROVOD_ADJUSTED,
     HOROVOD_ALONE,
     NO_COMMUNICATION,
     OPTIMIZER,
-    REFERENCE,
-    REFERENCE_WITHOUT_TLS,
     WITHOUT_TLS,
     format_size,
     processor_vendor,
@@ -43,7 +42,7 @@ from benchmarks.goals.sentences import labeled_sentences
 from benchmarks.goals.step_timing import PAIRS, Schedule, Steps, start_job, start_jobs, time_steps
 from benchmarks.gpu.resnet import resnet50
 
-COMPARED = (*HORA_VARIANTS, REFERENCE, DDP_ON_HORA, DDP_ON_GLOO, "Horovod")
+COMPARED = (*HORA_VARIANTS, DDP_ON_HORA, DDP_ON_GLOO, "Horovod")
 BASELINES = (NO_COMMUNICATION, HOROVOD_ALONE)  # of a model that really computes
 SLOW_LINK_SCHEDULE = Schedule(turns=8)
 CPU_BOUND_SCHEDULE = Schedule(turns=25, warmup_steps=3)
@@ -123,7 +122,8 @@ def record_steps(bench: Bench, case: str, steps: Steps, derived: Samples) -> Fig
     bench.record("efficiency", case, efficiencies(seconds), "%")
     bench.record("step-cpu", case, Figures(steps.cpu_s, ()))
     bench.record("step-traffic", case, Figures(steps.megabytes, ()), "MB")
-    check_difference(bench, seconds, OPTIMIZER, REFERENCE)
+    for name, earlier in EARLIER.items():
+        check_difference(bench, seconds, name, earlier)
     return seconds
 
 
@@ -225,7 +225,7 @@ def real_resnet_scaling(bench: Bench) -> None:
 @goal("T3")
 def allreduce_cpu_time(bench: Bench) -> None:
     """CPU time of a large allreduce between two hosts, against Gloo."""
-    names = ("hora", WITHOUT_TLS, REFERENCE, REFERENCE_WITHOUT_TLS, DDP_ON_GLOO)
+    names = ("hora", WITHOUT_TLS, DDP_ON_GLOO)
     with (
         emulated(bench, Setup(hosts=2)) as network,
         start_jobs(bench, network, names, divides_cores=True) as started,
@@ -386,7 +386,7 @@ def compiled_model_scaling(bench: Bench) -> None:
 def scaling_on_fast_link(bench: Bench) -> None:
     """Real and emulated steps on two hosts with a link of 10 Gbit/s."""
     rows = {on_this_processor(x): FAST_LINK_ROWS[x] for x in filter(bench.selects, FAST_LINK_ROWS)}
-    names = [*COMPARED, REFERENCE_WITHOUT_TLS, *(BASELINES if any(rows.values()) else ())]
+    names = [*COMPARED, *(BASELINES if any(rows.values()) else ())]
     with (
         emulated(bench, Setup(hosts=2, mbit=10_000)) as network,
         start_jobs(bench, network, names, divides_cores=True) as started,

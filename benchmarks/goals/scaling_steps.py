@@ -48,6 +48,7 @@ class Sample:
     start: float
     end: float
     cpu_s: float  # of all threads
+    thread_cpu_s: float  # of the script's thread, which on GPUs would launch the kernels
     sent_bytes: int
 
 
@@ -200,10 +201,12 @@ def run_at(start: float) -> Sample:
     time.sleep(max(0, start - time.monotonic()))
     start = time.monotonic()
     cpu_s = time.process_time()
+    thread_cpu_s = time.thread_time()
     _steps[0]()
     end = time.monotonic()
+    thread_cpu_s = time.thread_time() - thread_cpu_s
     cpu_s = time.process_time() - cpu_s
-    return Sample(start, end, cpu_s, sent_bytes()["eth0"] - sent)
+    return Sample(start, end, cpu_s, thread_cpu_s, sent_bytes()["eth0"] - sent)
 
 
 def checksum() -> float:

@@ -12,7 +12,7 @@ import statistics
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks
@@ -22,6 +22,7 @@ from benchmarks.goals.paired import MIN_TURNS, Samples
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    EARLIER,
     HORA_VARIANTS,
     HOROVOD_ADJUSTED,
     HOROVOD_ALONE,
@@ -29,7 +30,6 @@ from benchmarks.goals.results import (
     OPTIMIZER,
     OPTIMIZER_WITHOUT_TLS,
     REFERENCE,
-    REFERENCE_WITHOUT_TLS,
     WITHOUT_TLS,
 )
 from benchmarks.goals.scaling_steps import SYNCHRONIZED, WRAPPED
@@ -53,21 +53,20 @@ LIBRARIES = {
     OPTIMIZER: Library("hora"),
     OPTIMIZER_WITHOUT_TLS: Library("hora", variables=_PLAINTEXT),
     SYNCHRONIZED: Library("hora", SYNCHRONIZED),
-    REFERENCE: Library("hora", is_reference=True),
-    REFERENCE_WITHOUT_TLS: Library("hora", variables=_PLAINTEXT, is_reference=True),
     DDP_ON_HORA: Library("DDP", variables=(("HORA_REPLACE_GLOO", "1"),)),
     DDP_ON_GLOO: Library("DDP", variables=(("HORA_REPLACE_GLOO", "0"),)),
     "Horovod": Library("horovod", is_horovod=True),
     NO_COMMUNICATION: Library(""),
     HOROVOD_ALONE: Library("", is_horovod=True),
 }
+LIBRARIES |= {EARLIER[name]: replace(LIBRARIES[name], is_reference=True) for name in EARLIER}
+_PEERS = (DDP_ON_GLOO, "Horovod", HOROVOD_ADJUSTED)
 # The libraries whose differences are recorded.
 PAIRS = [
-    *itertools.product(HORA_VARIANTS, (DDP_ON_GLOO, "Horovod", HOROVOD_ADJUSTED)),
-    *itertools.product((DDP_ON_HORA, REFERENCE, REFERENCE_WITHOUT_TLS), (DDP_ON_GLOO,)),
+    *itertools.product((*HORA_VARIANTS, *EARLIER.values()), _PEERS),
+    (DDP_ON_HORA, DDP_ON_GLOO),
     *itertools.product(("hora",), (OPTIMIZER, SYNCHRONIZED, DDP_ON_HORA)),
-    *itertools.product(("hora", OPTIMIZER), (REFERENCE,)),
-    *itertools.product((WITHOUT_TLS, OPTIMIZER_WITHOUT_TLS), (REFERENCE_WITHOUT_TLS,)),
+    *EARLIER.items(),
 ]
 
 
@@ -87,6 +86,7 @@ class Steps:
 
     seconds: Samples  # from the start of the first rank until all ranks have finished
     cpu_s: Samples
+    thread_cpu_s: Samples
     megabytes: Samples
 
 
@@ -123,15 +123,19 @@ def start_jobs(
     ranks_per_host: int = 1,
     divides_cores: bool = False,
 ) -> Iterator[dict[str, Ranks]]:
-    """Yields an initialized job for each library that is available and not omitted."""
+    """Yields an initialized job for each library that is available and not omitted.
+
+    If there is an earlier version of hora, each of ``HORA_VARIANTS`` also gets a job with it.
+    """
     omitted = set(bench.omitted)
     if "Horovod" in omitted:
         omitted.add(HOROVOD_ALONE)
-    if REFERENCE in omitted or not bench.reference_python:
-        omitted |= {REFERENCE, REFERENCE_WITHOUT_TLS}
+    names = [name for name in names if name not in omitted]
+    if bench.reference_python and REFERENCE not in omitted:
+        names += [EARLIER[name] for name in names if name in EARLIER]
     started = {}
     with ExitStack() as stack:
-        for name in (name for name in names if name not in omitted):
+        for name in names:
             job = start_job(bench, network, name, ranks_per_host, divides_cores)
             if LIBRARIES[name].is_horovod:
                 with bench.part():
@@ -154,7 +158,7 @@ def time_steps(bench: Bench, started: dict[str, Ranks], schedule: Schedule) -> S
         schedule = Schedule(MIN_TURNS, warmup_steps=0)
     for name, _ in itertools.product(started, range(schedule.warmup_steps)):
         run(name)
-    steps = Steps(*({name: [] for name in started} for _ in range(3)))
+    steps = Steps(*({name: [] for name in started} for _ in range(4)))
     generator = random.Random(0)
     for _ in range(bench.turns or schedule.turns):
         for name in generator.sample(list(started), len(started)):
@@ -163,6 +167,7 @@ def time_steps(bench: Bench, started: dict[str, Ranks], schedule: Schedule) -> S
             ranks = run(name)
             steps.seconds[name].append(max(x.end for x in ranks) - min(x.start for x in ranks))
             steps.cpu_s[name].append(statistics.fmean(x.cpu_s for x in ranks))
+            steps.thread_cpu_s[name].append(statistics.fmean(x.thread_cpu_s for x in ranks))
             steps.megabytes[name].append(statistics.fmean(x.sent_bytes for x in ranks) / 1e6)
     for name, job in started.items():
         if NO_COMMUNICATION not in name and len(set(job.call(scaling_steps.checksum))) > 1:

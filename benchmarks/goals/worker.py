@@ -10,6 +10,7 @@ import importlib
 import sys
 import time
 from collections.abc import Callable
+from importlib import metadata
 from multiprocessing.connection import Client
 from typing import Any
 
@@ -38,6 +39,12 @@ def init(library: str) -> None:
         rank = hvd.rank()
         size = hvd.size()
         barrier = hvd.barrier
+
+
+def describe_hora() -> str:
+    """Returns which hora and which PyTorch this interpreter imports."""
+    hora = importlib.import_module("hora")
+    return f"{hora.__version__} in {hora.__path__[0]}, with PyTorch {metadata.version('torch')}"
 
 
 def prepare(make_call: Callable[..., Call], *args: Any) -> int:

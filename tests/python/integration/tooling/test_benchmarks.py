@@ -20,6 +20,7 @@ pytest.importorskip("torch")
 from benchmarks.cluster.network import unavailable_reason
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
 from benchmarks.goals.measure import Bench, Variant
+from benchmarks.goals.results import EARLIER
 from benchmarks.goals.scaling_goals import COMPARED, scaling_on_switch
 
 TIMEOUT_S = 300
@@ -106,14 +107,14 @@ def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypat
     with Bench(is_quick=True, reference_python=sys.executable) as bench:
         tables = bench.measure(scaling_on_switch, "ResNet-50").tables
     (traffic,) = (row.values for row in tables["step-traffic"].values())
-    assert not bench.has_failed and traffic.keys() == set(COMPARED) - {"Horovod"}
+    assert not bench.has_failed and traffic.keys() == {*COMPARED, *EARLIER.values()} - {"Horovod"}
     assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
 
 
 def test_cluster_goals_run_on_a_few_hosts():
     if reason := unavailable_reason():
         pytest.skip(reason)
-    command = [*GOALS, "C2", "C7", "N2", "N5", "--quick"]
+    command = [*GOALS, "C2", "C7", "N2", "N5", "T12:one host", "T13", "--quick"]
     result = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import multiprocessing
 import os
+import random
 import re
 import subprocess
 import sys
@@ -39,6 +40,7 @@ from benchmarks.goals import (
     results,
     scaling_goals,
     scaling_steps,
+    step_cost_goals,
     step_timing,
     training_steps,
     worker,
@@ -58,12 +60,14 @@ def step_seconds(monkeypatch):
 
     def time_steps(_, started, schedule):
         samples = {name: [seconds.get(name, 1.0)] * schedule.turns for name in started}
-        return step_timing.Steps(samples, samples, samples)
+        return step_timing.Steps(samples, samples, samples, samples)
 
-    monkeypatch.setattr(scaling_goals, "time_steps", time_steps)
+    for module in (scaling_goals, step_cost_goals):
+        monkeypatch.setattr(module, "time_steps", time_steps)
     for module, name in (
         (scaling_goals, "emulated"),
         (scaling_goals, "start_job"),
+        (step_cost_goals, "emulated"),
         (step_timing, "start_job"),
     ):
         monkeypatch.setattr(
@@ -96,6 +100,19 @@ def test_paired_interval_matches_that_of_students_sleep_data():
     assert paired.difference(first, second[::-1]).in_percent_of(10).startswith("tie (-15.8 ± ")
     assert paired.Difference(1.23, 1.19, 20).in_percent_of(100) == "1.23 ± 1.19% longer"
     assert paired.Difference(-0.01, 3, 20).in_percent_of(100) == "tie (+0.0 ± 3.0%)"
+
+
+def test_interval_of_a_ratio_contains_the_true_ratio_in_95_percent_of_the_runs():
+    generator = random.Random(0)
+
+    def contains_true_ratio():
+        # As in an added time, both values contain the noise of one step without communication.
+        shared = [generator.gauss(0, 20) for _ in range(30)]
+        first, second = ([generator.gauss(mean + x, 20) for x in shared] for mean in (200, 100))
+        ratio = paired.ratio(first, second)
+        return abs(ratio.mean - 2) <= ratio.margin
+
+    assert sum(contains_true_ratio() for _ in range(1000)) == pytest.approx(950, abs=20)
 
 
 def test_sizes_use_the_unit_that_is_exact():
@@ -245,10 +262,61 @@ def test_only_selected_rows_and_libraries_run_and_each_row_is_saved_at_once(step
     assert started == [*results.HORA_VARIANTS, "DDP on Gloo"]
 
 
+@pytest.mark.parametrize("name", results.HORA_VARIANTS)
 @pytest.mark.parametrize(("earlier", "status"), [(1.0, "holds"), (0.99, "MISSED")])
-def test_optimizer_must_lose_nothing_against_the_earlier_version(step_seconds, earlier, status):
-    step_seconds["earlier hora"] = earlier
+def test_variant_must_lose_nothing_against_the_earlier_version(step_seconds, name, earlier, status):
+    step_seconds[f"earlier {name}"] = earlier
     assert Bench(reference_python="python").measure(GOALS["T9"]).status == status
+
+
+@pytest.mark.parametrize(
+    ("omitted", "earlier"),
+    [([], ["earlier hora", "earlier DistributedOptimizer"]), (["earlier hora"], [])],
+)
+def test_earlier_version_runs_only_the_variants_that_run(step_seconds, omitted, earlier):
+    others = [name for name in scaling_goals.COMPARED if name not in ("hora", results.OPTIMIZER)]
+    Bench(reference_python="python", omitted=others + omitted).measure(GOALS["T9"])
+    started = [call.args[2] for call in step_timing.start_job.call_args_list]
+    assert started == ["hora", results.OPTIMIZER, *earlier]
+
+
+@pytest.mark.parametrize(
+    ("few_us", "many_us", "status"), [(40, 30, "holds"), (30, 40, "MISSED"), (60, 40, "MISSED")]
+)
+def test_gradient_may_cost_no_more_than_with_ddp_or_in_a_smaller_model(
+    step_seconds, few_us, many_us, status
+):
+    for count, own_us, optimizer_us in ((400, few_us, 20), (4000, many_us, 10)):
+        costs = {"hora": own_us, "DistributedOptimizer": optimizer_us, "DDP on Gloo": 50}
+        step_seconds |= {f"{count}, {name}": 1 + count * x / 1e6 for name, x in costs.items()}
+    outcome = Bench().measure(GOALS["T12"], "two hosts")
+    assert outcome.status == status
+    for table in ("gradient-time", "gradient-cpu"):
+        assert {case: 1e6 * row.values["hora"] for case, row in outcome.tables[table].items()} == {
+            "two hosts, 400 parameters": pytest.approx(few_us),
+            "two hosts, 4,000 parameters": pytest.approx(many_us),
+            "two hosts, 4,000 minus 400": pytest.approx(many_us - few_us),
+        }
+
+
+def test_tiny_layers_of_a_deep_model_have_gradients_of_ordinary_size():
+    workload = models.tiny_layers_workload(max(step_cost_goals.GRADIENT_COUNTS))
+    model = workload.make_model()
+    inputs, targets = workload.make_batch()
+    workload.loss(model(inputs), targets).backward()
+    norms = [each.grad.norm() for each in model.parameters()]
+    assert len(norms) == 4000 and 0.01 < min(norms) < max(norms) < 100
+
+
+@pytest.mark.parametrize(("own", "status"), [(1.13, "holds"), (1.15, "MISSED")])
+def test_added_time_of_a_transfer_is_relative_to_that_of_ddp(step_seconds, tmp_path, own, status):
+    step_seconds |= {"hora": own, "hora without TLS": 1.07, "DDP on Gloo": 1.1}
+    step_seconds |= {"earlier hora": 1.2, "earlier hora without TLS": 1.1}
+    outcome = Bench(reference_python="python").measure(GOALS["T13"])
+    row = saved(tmp_path, outcome)["transfer-time"]["over that of DDP on Gloo"]
+    expected = {name: 10 * (x - 1) for name, x in step_seconds.items() if name != "DDP on Gloo"}
+    assert outcome.status == status and row.values == pytest.approx(expected)
+    assert row.margins == pytest.approx(dict.fromkeys(expected, 0))
 
 
 @pytest.mark.parametrize(
@@ -308,7 +376,7 @@ def test_libraries_take_turns_in_every_order_and_only_the_last_step_counts(untim
             if function is not scaling_steps.run_at:
                 return [0.0]
             order.append(name)  # the n-th step of a job takes n seconds on its slowest rank
-            return [scaling_steps.Sample(0, end, 0, 0) for end in (0, order.count(name))]
+            return [scaling_steps.Sample(0, end, 0, 0, 0) for end in (0, order.count(name))]
 
         return mock.Mock(call=call)
 
