@@ -3,9 +3,10 @@
     python -m benchmarks.goals [GOAL[:ROW]...] [--publish | --quick | --seconds S] [--output FILE]
 
 A GOAL may also be a suite; the default measures every published table. ROW selects the rows whose
-names contain that text, as in T11:ResNet-18. Each row is saved as soon as it is measured.
-The files *_goals.py define the goals, and report.py publishes the saved figures. The exit status
-is 1 if a measurement failed. A missed goal is not a failure.
+names contain that text, as in T11:ResNet-18. Each row is saved as soon as it is measured, and
+replaces its whole table if that is of another commit or machine. The files *_goals.py define the
+goals, and report.py publishes the saved figures. The exit status is 1 if a measurement failed.
+A missed goal is not a failure.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def goals_of(*modules: ModuleType) -> dict[str, GoalFunction]:
     return {value.goal_code: value for value in values if hasattr(value, "goal_code")}
 
 
-# Each suite publishes its figures to results/SUITE.json.
+# Each suite saves the figures that a page shows in results/SUITE.json.
 SUITES = {
     "comparisons": goals_of(
         scaling_goals, step_cost_goals, network_goals, cluster_goals, host_goals, recovery_goals
@@ -73,7 +74,9 @@ def parse_arguments() -> argparse.Namespace:
     mode.add_argument("--publish", action="store_true", help="update the saved figures and pages")
     mode.add_argument("--quick", action="store_true", help="only test that each measurement runs")
     mode.add_argument("--seconds", type=float, metavar="S", help="time each row for S seconds")
-    parser.add_argument("--output", type=Path, metavar="FILE", help="also update this JSON file")
+    parser.add_argument(
+        "--output", type=Path, metavar="FILE", help="save all rows in this JSON file"
+    )
     parser.add_argument(
         "--reference-python",
         metavar="PYTHON",
@@ -116,9 +119,9 @@ def save(args: argparse.Namespace, code: str, run: str, tables: results.Tables) 
     """Saves and publishes rows of the goal ``code``, as far as the arguments ask for that."""
     if args.output:
         results.save(args.output, tables, run)
-    if args.publish:
+    if args.publish and tables.keys() & report.TABLES:
         suite = next(suite for suite, goals in SUITES.items() if code in goals)
-        results.save(results.path_of(suite), tables, run)
+        results.save(results.path_of(suite), tables, run, report.TABLES)
         report.publish(changed=tables)
 
 

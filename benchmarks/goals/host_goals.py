@@ -19,16 +19,20 @@ from benchmarks.goals.collectives import (
 from benchmarks.goals.jobs import JobPool, JobSpec
 from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, REFERENCE, format_size
-from benchmarks.goals.training_steps import hvd_step, torch_step
+from benchmarks.goals.training_steps import torch_step, wrapped_step
 
 MAX_SLOWDOWN = 1.1
 ALONE = JobSpec(ranks=(1,))  # horarun gives a single rank a thread for each core
 HOROVOD = JobSpec(is_horovod=True)
+# wrap_optimizer takes part in every backward pass of its process, and would slow other variants.
+WRAPPED = JobSpec(label="wrap_optimizer")
+SHARDED = JobSpec(label="ShardedUpdate")
 # The wrapper, the workload and the seconds of each row. A single turn varies by about 5 %, so a row
 # needs dozens of turns to resolve a limit.
 TRAINING_STEPS = {
     f"{wrapper}, {workload.name}": (wrapper, workload, seconds)
     for wrapper, workload, seconds in (
+        ("`wrap_optimizer`", models.DIGITS, 12),
         ("`DistributedOptimizer`", models.DIGITS, 12),
         ("DDP", models.DIGITS, 12),
         ("DDP", models.GPT, 30),
@@ -46,8 +50,8 @@ def sharded_update_step_time(bench: Bench) -> None:
         limits |= {models.GPT_ADAMW: 1, models.GPT_CLIPPED: 1}
     for workload, limit in limits.items():
         variants = [
-            Variant("hora", hvd_step, (workload, True)),
-            Variant("AllReduce", hvd_step, (workload, False)),
+            Variant("hora", wrapped_step, (workload, True), SHARDED),
+            Variant("AllReduce", wrapped_step, (workload,), WRAPPED),
             Variant("no communication", training_steps.local_step, (workload,)),
             Variant("Gloo", torch_step, (workload, "DDP", "gloo")),
             Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE),
@@ -174,12 +178,14 @@ def one_host_collectives(bench: Bench, python: str) -> None:
 def training_step_times(bench: Bench, python: str, limit: float) -> None:
     for case in filter(bench.selects, TRAINING_STEPS):
         wrapper, workload, seconds = TRAINING_STEPS[case]
-        if wrapper in ("DDP", "FSDP2"):
-            hora = Variant("hora", torch_step, (workload, wrapper, "hora"))
-            gloo = Variant("Gloo", torch_step, (workload, wrapper, "gloo"))
+        if wrapper == "`wrap_optimizer`":
+            hora = Variant("hora", wrapped_step, (workload,), WRAPPED)
+        elif wrapper == "`DistributedOptimizer`":
+            hora = Variant("hora", training_steps.distributed_optimizer_step, (workload,))
         else:
-            hora = Variant("hora", hvd_step, (workload, False))
-            gloo = Variant("Gloo", torch_step, (workload, "DDP", "gloo"))
+            hora = Variant("hora", torch_step, (workload, wrapper, "hora"))
+        baseline = "FSDP2" if wrapper == "FSDP2" else "DDP"
+        gloo = Variant("Gloo", torch_step, (workload, baseline, "gloo"))
         alone = Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE)
         times = compare(bench, python, case, [hora, gloo, alone], seconds, limit=limit)
         bench.record("steps", case, times)

@@ -66,6 +66,7 @@ class JobSpec:
     is_horovod: bool = False  # whether the ranks use the real Horovod in place of hora
     python: str = ""  # the interpreter, if not this one; with a link, horarun then starts the ranks
     packages: tuple[str, ...] = ()  # the peers that the ranks import
+    label: str = ""  # gives a variant processes of its own
 
 
 class SuspendedRanks(Ranks):

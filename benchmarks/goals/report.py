@@ -2,7 +2,7 @@
 
     python -m benchmarks.goals.report
 
-Each generated block of a page is between two marker comments. A table without rows is left out.
+Each generated block of a page is between two marker comments. A table that lacks rows is left out.
 """
 
 from __future__ import annotations
@@ -60,6 +60,11 @@ COLLECTIVE_TABLES = {
     "one-host": "Collective",
     "small-calls": "Call",
 }
+# The tables that a page shows. Publishing saves no others.
+TABLES = {
+    *TRAINING_TABLES, *COLLECTIVE_TABLES, "efficiency", "step-time", "compiled", "fine-tuning",
+    "horovod-script", "compression", "stragglers", "commits", "idle", "allreduce-cpu",
+}  # fmt: skip
 STEP_COLUMNS = (*HORA_VARIANTS, "Horovod", DDP_ON_GLOO, DDP_ON_HORA)
 # The label of each variant in the table of codecs.
 CODECS = {
@@ -181,7 +186,8 @@ def allreduce_cpu(tables: Tables) -> str:
 
 def horovod_script(tables: Tables) -> str:
     """Returns the step times of the unedited Horovod script."""
-    if not (rows := tables.get("horovod-script")):
+    rows = tables.get("horovod-script", {})
+    if not rows.keys() >= {"step", NO_COMMUNICATION}:
         return ""
     lines = [
         [name, *(f"{rows[case].values[name]:.2f} s" for case in ("step", NO_COMMUNICATION))]
@@ -204,15 +210,17 @@ def sharded_update(tables: Tables) -> str:
 
 def compression(rows: dict[str, Row]) -> str:
     """Returns the traffic and the step times of each codec, with the speedup over DDP."""
+    links = ("100 Mbit/s", "1000 Mbit/s")
+    if not rows.keys() >= {"sent per host", *links}:  # three goals fill the table
+        return ""
     lines = []
     for name, label in CODECS.items():
         lines.append([label, f"{rows['sent per host'].values[name]:.3g} MB"])
-        for link in ("100 Mbit/s", "1000 Mbit/s"):
+        for link in links:
             own_ms, ddp_ms = (1e3 * rows[link].values[x] for x in (name, "DDP"))
             lines[-1].append(f"{own_ms:,.0f} ms ({ddp_ms / own_ms:.1f}×)")
-    oldest = min(rows.values(), key=lambda row: row.run)
     header = ["Training step", "Sent per host", "100 Mbit/s", "1 Gbit/s"]
-    return table(header, lines, [oldest] * len(lines))
+    return table(header, lines, [rows["sent per host"]] * len(lines))
 
 
 def stragglers(rows: dict[str, Row]) -> str:

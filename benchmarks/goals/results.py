@@ -8,6 +8,7 @@ import os
 import platform
 import re
 import subprocess
+from collections.abc import Container
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -109,14 +110,28 @@ def _saved_fields(item: Row | Difference) -> dict[str, Any]:
     return {name: value for name, value in vars(item).items() if value != {}}
 
 
-def save(path: Path, tables: Tables, run: str) -> None:
-    """Adds or replaces the given rows atomically, and keeps all other saved rows."""
-    merged = load(path)
+def _undated(run: str) -> str:
+    return run.partition(" ")[2]
+
+
+def save(path: Path, tables: Tables, run: str, names: Container[str] | None = None) -> None:
+    """Saves rows atomically. They replace their whole table if it is of another commit or machine.
+
+    Args:
+        path: The file, which need not exist.
+        tables: The new rows.
+        run: The result of ``describe_run``. Runs that differ only in the date share a table.
+        names: If given, the file keeps only these tables.
+    """
+    saved = load(path)
     for name, rows in tables.items():
-        merged.setdefault(name, {}).update({x: replace(row, run=run) for x, row in rows.items()})
+        old = saved.get(name, {})
+        saved[name] = {x: row for x, row in old.items() if _undated(row.run) == _undated(run)}
+        saved[name] |= {x: replace(row, run=run) for x, row in rows.items()}
+    saved = {name: rows for name, rows in saved.items() if names is None or name in names}
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_suffix(".tmp")
-    text = json.dumps(merged, indent=1, ensure_ascii=False, default=_saved_fields)
+    text = json.dumps(saved, indent=1, ensure_ascii=False, default=_saved_fields)
     temporary.write_text(text + "\n", encoding="utf-8")
     temporary.replace(path)
 

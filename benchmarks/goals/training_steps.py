@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import runpy
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
 from functools import partial
 
 import hora.torch as hvd
@@ -57,15 +56,9 @@ def make_step(
 
 
 def clip_and_step(workload: Workload, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    if workload.max_norm is None:
-        optimizer.step()
-        return
-    is_distributed = isinstance(optimizer, hvd.DistributedOptimizer)
-    if is_distributed:
-        optimizer.synchronize()
-    nn.utils.clip_grad_norm_(model.parameters(), workload.max_norm)
-    with optimizer.skip_synchronize() if is_distributed else nullcontext():
-        optimizer.step()
+    if workload.max_norm is not None:
+        nn.utils.clip_grad_norm_(model.parameters(), workload.max_norm)
+    optimizer.step()
 
 
 def flatten(parameters: Iterable[torch.Tensor]) -> torch.Tensor:
@@ -91,18 +84,26 @@ def checked(step: Call, workload: Workload, model: nn.Module, ranks: Sequence[in
     return step
 
 
-def distributed_optimizer(
+def wrapped_optimizer(
     workload: Workload, model: nn.Module, is_sharded: bool
 ) -> torch.optim.Optimizer:
     options = {"algorithm": hvd.ShardedUpdate()} if is_sharded else {}
-    optimizer = workload.make_optimizer(model.parameters())
-    return hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+    return hvd.wrap_optimizer(workload.make_optimizer(model.parameters()), model, **options)
 
 
-def hvd_step(workload: Workload, is_sharded: bool) -> Call:
+def wrapped_step(workload: Workload, is_sharded: bool = False) -> Call:
+    """Returns a step of ``wrap_optimizer``."""
     model = new_model(workload)
-    step = make_step(workload, model, distributed_optimizer(workload, model, is_sharded))
+    step = make_step(workload, model, wrapped_optimizer(workload, model, is_sharded))
     return checked(step, workload, model, range(worker.size))
+
+
+def distributed_optimizer_step(workload: Workload) -> Call:
+    """Returns a step of ``DistributedOptimizer``, for a workload that does not clip gradients."""
+    model = new_model(workload)
+    optimizer = workload.make_optimizer(model.parameters())
+    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    return checked(make_step(workload, model, optimizer), workload, model, range(worker.size))
 
 
 def local_step(workload: Workload) -> Call:
@@ -134,7 +135,7 @@ def training_memory(workload: Workload, uses_hora: bool) -> int:
     """Returns this rank's proportional set size (PSS) after 3 steps with a sharded optimizer."""
     model = new_model(workload)
     if uses_hora:
-        optimizer = distributed_optimizer(workload, model, is_sharded=True)
+        optimizer = wrapped_optimizer(workload, model, is_sharded=True)
     else:
         from torch.distributed.optim import ZeroRedundancyOptimizer
 

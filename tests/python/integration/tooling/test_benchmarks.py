@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import shlex
@@ -86,7 +87,9 @@ def test_interrupted_run_keeps_finished_goals_and_stops_all_ranks(tmp_path):
 
 
 def test_timed_calls_pass_their_checks_and_a_failure_is_reported(capfd):
-    calls = [(training_steps.hvd_step, models.DIGITS, is_sharded) for is_sharded in (False, True)]
+    clipped = dataclasses.replace(models.DIGITS, max_norm=0.01)
+    calls = [(training_steps.wrapped_step, clipped, is_sharded) for is_sharded in (False, True)]
+    calls += [(training_steps.distributed_optimizer_step, models.DIGITS)]
     calls += [(training_steps.torch_step, models.DIGITS, x, "hora") for x in ("DDP", "FSDP2")]
     calls += [(training_steps.one_process_step, models.DIGITS)]
     calls += [(collectives.hvd_collective, op, 64) for op in ("allreduce", "alltoall")]

@@ -45,7 +45,7 @@ from benchmarks.goals import (
     training_steps,
     worker,
 )
-from benchmarks.goals.__main__ import GOALS, parse_arguments
+from benchmarks.goals.__main__ import GOALS, parse_arguments, save
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import Row, format_size
 from benchmarks.gpu.resnet import resnet50
@@ -124,14 +124,12 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     path = tmp_path / "comparisons.json"
     win = Row({"hora": 2e-6, "Gloo": 9e-3, "MPI": 8e-6})
     loss = Row({"hora": 2e-3, "MPI": 1e-3})
-    one_host = {"allreduce, 4 B": win, "broadcast, 1 MiB": win}
-    results.save(path, {"one-host": one_host}, RUN.format("abc1234"))
-    later = {"one-host": {"broadcast, 1 MiB": loss}}
-    later["switch"] = {"sum, CUBIC": win, "sum, BBR": win, "gather, BBR": loss}
+    tables = {"one-host": {"allreduce, 4 B": win, "broadcast, 1 MiB": loss}}
+    tables["switch"] = {"sum, CUBIC": win, "sum, BBR": win, "gather, BBR": loss}
     steps = {"hora": 3.0, "AllReduce": 4.0, "no communication": 2.0, "Gloo": 6.0}
     steps["One process"] = 1.0
-    later["steps"] = {"`ShardedUpdate`, MLP": Row(steps)}
-    results.save(path, later, RUN.format("def5678"))
+    tables["steps"] = {"`ShardedUpdate`, MLP": Row(steps)}
+    results.save(path, tables, RUN.format("abc1234"))
     page = "".join(report.render(results.load(path)).values())
     assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× MPI |\n" in page
     assert "| broadcast, 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |\n" in page
@@ -142,6 +140,50 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| Generation |" not in page
     plot.draw(results.load(path), tmp_path / "plot.svg")
     assert all(x in (tmp_path / "plot.svg").read_text() for x in (">broadcast, 1 MiB<", ">MPI<"))
+
+
+@pytest.mark.parametrize(
+    ("run", "cases"),
+    [
+        (RUN.format("abc1234").replace("01-02", "01-03"), ["old", "new"]),
+        (RUN.format("def5678"), ["new"]),
+        (RUN.format("abc1234").replace("Chip", "Other"), ["new"]),
+    ],
+)
+def test_row_of_another_commit_or_machine_replaces_its_whole_table(tmp_path, run, cases):
+    path, row = tmp_path / "saved.json", Row({"hora": 1.0})
+    results.save(path, {"steps": {"old": row}, "idle": {"old": row}}, RUN.format("abc1234"))
+    results.save(path, {"steps": {"new": row}}, run)
+    assert {x: list(rows) for x, rows in results.load(path).items()} == {
+        "steps": cases,
+        "idle": ["old"],
+    }
+
+
+def test_publishing_saves_only_the_tables_that_a_page_shows(step_seconds, monkeypatch, tmp_path):
+    monkeypatch.setattr(results, "RESULTS", tmp_path)
+    monkeypatch.setattr(report, "publish", mock.Mock())
+    published = results.path_of("comparisons")
+    results.save(published, {"allreduce-time": {"50 MB": Row({"hora": 1.0})}}, RUN)
+    args = mock.Mock(publish=True, output=tmp_path / "all.json")
+    bench = Bench()
+    bench.on_record = lambda tables: save(args, "T9", RUN, tables)
+    bench.measure(GOALS["T9"])
+    assert results.load(published).keys() == {"step-time", "efficiency"}
+    assert results.load(args.output).keys() >= {"step-time", "step-cpu", "step-traffic"}
+
+
+def test_list_of_published_tables_matches_the_pages():
+    tables = results.load(results.path_of("comparisons"))
+    pages = report.render(tables)
+    shown = {name for name in tables if report.render(tables | {name: {}}) != pages}
+    assert shown == report.TABLES - results.load(results.path_of("algorithms")).keys()
+
+
+def test_table_that_needs_further_rows_is_left_out_until_it_has_them():
+    row = Row({"hora": 1.0})
+    assert report.compression({"sent per host": row}) == ""
+    assert report.horovod_script({"horovod-script": {"step": row}}) == ""
 
 
 def test_pages_show_horovod_beside_hora():
