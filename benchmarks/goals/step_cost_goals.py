@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from contextlib import ExitStack
+from dataclasses import replace
 
 from benchmarks.goals import models, paired, scaling_steps
 from benchmarks.goals.measure import Bench, goal
@@ -20,7 +21,8 @@ from benchmarks.goals.step_timing import PAIRS, Schedule, start_jobs, time_steps
 LAYOUTS = {"one host": 1, "two hosts": 2}
 GRADIENT_COUNTS = (400, 4000)
 QUICK_GRADIENT_COUNTS = (4, 40)
-GRADIENT_SCHEDULE = Schedule(turns=40, warmup_steps=5, pause_s=0.005)
+GRADIENT_SCHEDULE = Schedule(turns=30, warmup_steps=5, pause_s=0.005)
+SMALL_MODEL_STEPS = 5  # per turn; a single one is too short to be precise
 TRANSFER_SCHEDULE = Schedule(turns=80, warmup_steps=3, pause_s=0.005)
 # The largest added time of a transfer, as a multiple of that of DDP on Gloo.
 TRANSFER_LIMITS = {WITHOUT_TLS: 0.75, "hora": 1.4}
@@ -67,7 +69,8 @@ def measure_gradient_costs(bench: Bench, hosts: int) -> dict[str, dict[int, Samp
             for name, job in jobs.items():
                 job.call(scaling_steps.prepare_real, models.tiny_layers_workload(count))
                 started[f"{count}, {name}"] = job
-        steps = time_steps(bench, started, GRADIENT_SCHEDULE)
+        repetitions = {f"{min(counts)}, {name}": SMALL_MODEL_STEPS for name in jobs}
+        steps = time_steps(bench, started, replace(GRADIENT_SCHEDULE, repetitions=repetitions))
     return {
         table: {n: added_times({x: times[f"{n}, {x}"] for x in jobs}, n) for n in counts}
         for table, times in (("gradient-time", steps.seconds), ("gradient-cpu", steps.thread_cpu_s))

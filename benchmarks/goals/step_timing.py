@@ -10,9 +10,9 @@ import itertools
 import random
 import statistics
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks
@@ -72,12 +72,13 @@ PAIRS = [
 
 @dataclass(frozen=True)
 class Schedule:
-    """The steps of each library. It has one timed step per turn."""
+    """The steps of each job. It has one timed step per turn, unless ``repetitions`` has more."""
 
     turns: int
     warmup_steps: int = 2  # before the first turn; DDP rebuilds its buckets in the second step
     untimed_steps: int = 0  # directly before each timed step
     pause_s: float = 0.02  # before a step, so that all ranks start it together
+    repetitions: Mapping[str, int] = field(default_factory=dict)  # by job; their mean counts
 
 
 @dataclass(frozen=True)
@@ -160,12 +161,17 @@ def time_steps(bench: Bench, started: dict[str, Ranks], schedule: Schedule) -> S
         run(name)
     steps = Steps(*({name: [] for name in started} for _ in range(4)))
     generator = random.Random(0)
+    slots = [name for name in started for _ in range(schedule.repetitions.get(name, 1))]
     for _ in range(bench.turns or schedule.turns):
-        for name in generator.sample(list(started), len(started)):
+        turn: dict[str, list[list[scaling_steps.Sample]]] = {name: [] for name in started}
+        for name in generator.sample(slots, len(slots)):
             for _ in range(schedule.untimed_steps):
                 run(name)
-            ranks = run(name)
-            steps.seconds[name].append(max(x.end for x in ranks) - min(x.start for x in ranks))
+            turn[name].append(run(name))
+        for name, runs in turn.items():
+            seconds = (max(x.end for x in each) - min(x.start for x in each) for each in runs)
+            ranks = [sample for each in runs for sample in each]
+            steps.seconds[name].append(statistics.fmean(seconds))
             steps.cpu_s[name].append(statistics.fmean(x.cpu_s for x in ranks))
             steps.thread_cpu_s[name].append(statistics.fmean(x.thread_cpu_s for x in ranks))
             steps.megabytes[name].append(statistics.fmean(x.sent_bytes for x in ranks) / 1e6)

@@ -409,21 +409,31 @@ def test_every_network_and_the_tied_embeddings_reach_the_page(step_seconds, monk
     assert Bench().measure(GOALS["N8"]).status == "FAILED"
 
 
+def counting_job(name, order):
+    """Returns a job whose n-th step takes n seconds on its slowest rank, all of them CPU time."""
+
+    def call(function, *_):
+        if function is not scaling_steps.run_at:
+            return [0.0]
+        order.append(name)
+        return [scaling_steps.Sample(0, end, 0, end, 0) for end in (0, order.count(name))]
+
+    return mock.Mock(call=call)
+
+
+def test_repeated_steps_of_a_turn_give_one_mean():
+    started = {name: counting_job(name, []) for name in "ab"}
+    schedule = step_timing.Schedule(turns=2, warmup_steps=0, repetitions={"b": 3})
+    steps = step_timing.time_steps(Bench(), started, schedule)
+    assert steps.seconds == {"a": [1, 2], "b": [2, 5]}
+    assert steps.thread_cpu_s == {"a": [0.5, 1], "b": [1, 2.5]}
+
+
 @pytest.mark.parametrize("untimed", [0, 1])
 def test_libraries_take_turns_in_every_order_and_only_the_last_step_counts(untimed):
     order = []
-
-    def job(name):
-        def call(function, *_):
-            if function is not scaling_steps.run_at:
-                return [0.0]
-            order.append(name)  # the n-th step of a job takes n seconds on its slowest rank
-            return [scaling_steps.Sample(0, end, 0, 0, 0) for end in (0, order.count(name))]
-
-        return mock.Mock(call=call)
-
     schedule = step_timing.Schedule(turns=40, warmup_steps=2, untimed_steps=untimed)
-    steps = step_timing.time_steps(Bench(), {name: job(name) for name in "abc"}, schedule)
+    steps = step_timing.time_steps(Bench(), {x: counting_job(x, order) for x in "abc"}, schedule)
     assert steps.seconds["b"] == [2 + (1 + untimed) * turn for turn in range(1, 41)]
     timed = order[6 + untimed :: 1 + untimed]
     assert timed == order[6 :: 1 + untimed]
