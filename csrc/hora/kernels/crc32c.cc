@@ -9,6 +9,7 @@
 #if defined(__x86_64__)
 #include <immintrin.h>
 #define HORA_CRC_TARGET __attribute__((target("sse4.2")))
+#define HORA_MIXED_TARGET __attribute__((target("avx,pclmul")))
 #define HORA_FOLD_TARGET __attribute__((target("avx512f,vpclmulqdq")))
 #elif defined(__aarch64__)
 #include <arm_acle.h>
@@ -164,17 +165,72 @@ bool UseInstruction() {
 
 #endif
 
-#if defined(HORA_FOLD_TARGET)
+#if defined(__x86_64__)
 
 // Folding: carry-less multiplication shifts a block, modulo the generator, onto the next block.
-// Only the last block needs the CRC instruction, which makes this about three times as fast.
+// Returns the factors for the two halves of 16 bytes. Bit 63 of a half is the coefficient of x^0. A
+// carry-less product of reflected words is shifted by one bit, which the exponents compensate for.
+constexpr std::array<long long, 2> FoldFactors(std::size_t block_bytes) {
+  return {static_cast<long long>(std::uint64_t{PowerOfX(8 * block_bytes + 63)} << 32),
+          static_cast<long long>(std::uint64_t{PowerOfX(8 * block_bytes - 1)} << 32)};
+}
+
+// Folding of 128 bits is as fast as the CRC instruction, and uses another execution port. This
+// function therefore folds the first half of a block while it adds the thirds of the second half.
+template <std::size_t kThird>
+HORA_MIXED_TARGET std::uint32_t ByBothPorts(std::uint32_t state,
+                                            std::span<const std::byte>& bytes) {
+  constexpr std::size_t kLanes = 6, kStep = sizeof(__m128i) * kLanes / 3;  // bytes of each third
+  constexpr std::size_t kPrefetchBytes = 512;
+  constexpr auto kFactors = FoldFactors(3 * kStep);
+  const __m128i factors = _mm_set_epi64x(kFactors[1], kFactors[0]);
+  for (; bytes.size() >= 6 * kThird; bytes = bytes.subspan(6 * kThird)) {
+    const auto* next = reinterpret_cast<const __m128i*>(bytes.data());
+    const std::byte* const thirds = bytes.data() + 3 * kThird;
+    __m128i lanes[kLanes];
+    for (__m128i& lane : lanes) lane = _mm_loadu_si128(next++);
+    lanes[0] = _mm_xor_si128(lanes[0], _mm_cvtsi32_si128(static_cast<int>(state)));
+    std::uint64_t sums[3] = {};
+    for (std::size_t at = 0;;) {
+      // The processor does not prefetch across pages by itself.
+      const auto* const ahead = reinterpret_cast<const std::byte*>(next) + 3 * kPrefetchBytes;
+      __builtin_prefetch(ahead);
+      __builtin_prefetch(ahead + 64);
+      for (std::size_t k = 0; k < 3; ++k)
+        __builtin_prefetch(thirds + k * kThird + at + kPrefetchBytes);
+#pragma GCC unroll 12
+      for (std::size_t i = 0; i < 3 * kStep / 8; ++i) {
+        sums[i % 3] = AddWord(sums[i % 3], LoadWord(thirds + i % 3 * kThird + at + i / 3 * 8));
+      }
+      if ((at += kStep) == kThird) break;
+#pragma GCC unroll 6
+      for (__m128i& lane : lanes) {
+        const __m128i first = _mm_clmulepi64_si128(lane, factors, 0x00);
+        const __m128i second = _mm_clmulepi64_si128(lane, factors, 0x11);
+        lane = _mm_xor_si128(_mm_xor_si128(first, _mm_loadu_si128(next++)), second);
+      }
+    }
+    state = 0;
+    for (const __m128i lane : lanes) {
+      const std::uint64_t low = AddWord(state, static_cast<std::uint64_t>(lane[0]));
+      state = static_cast<std::uint32_t>(AddWord(low, static_cast<std::uint64_t>(lane[1])));
+    }
+    for (const std::uint64_t sum : sums) {
+      state = Shifted<kThird>(state) ^ static_cast<std::uint32_t>(sum);
+    }
+  }
+  return state;
+}
+
+bool UseBothPorts() {
+  static const bool has_clmul = __builtin_cpu_supports("pclmul");
+  return has_clmul && ActiveCpuLevel() >= CpuLevel::kAvx2;
+}
+
+// With folding of 512 bits, only the last block needs the CRC instruction, which makes this about
+// three times as fast as that instruction.
 constexpr std::size_t kFoldBytes = 256;
 constexpr std::size_t kMinFoldingBytes = 4 * kFoldBytes;
-
-// The factors for the two halves of 16 bytes. Bit 63 of a half is the coefficient of x^0. A
-// carry-less product of reflected words is shifted by one bit, which the exponents compensate for.
-constexpr std::uint64_t kFoldFirst = std::uint64_t{PowerOfX(8 * kFoldBytes + 63)} << 32;
-constexpr std::uint64_t kFoldSecond = std::uint64_t{PowerOfX(8 * kFoldBytes - 1)} << 32;
 
 bool UseFolding() {
   static const bool has_clmul = __builtin_cpu_supports("vpclmulqdq");
@@ -194,9 +250,8 @@ HORA_FOLD_TARGET inline __m512i Folded(__m512i block, __m512i factors, __m512i n
 // Consumes all whole blocks of `bytes`, and folds them and `state` into the equivalent `last`.
 HORA_FOLD_TARGET void Fold(std::uint32_t state, std::span<const std::byte>& bytes,
                            std::span<std::byte, kFoldBytes> last) {
-  const auto one = static_cast<long long>(kFoldFirst);
-  const auto two = static_cast<long long>(kFoldSecond);
-  const __m512i factors = _mm512_set4_epi64(two, one, two, one);
+  constexpr auto kFactors = FoldFactors(kFoldBytes);
+  const __m512i factors = _mm512_set4_epi64(kFactors[1], kFactors[0], kFactors[1], kFactors[0]);
   const std::byte* from = bytes.data();
   __m512i a = _mm512_xor_si512(LoadBlock(from),
                                _mm512_zextsi128_si512(_mm_cvtsi32_si128(static_cast<int>(state))));
@@ -228,9 +283,13 @@ std::uint32_t ByFolding(std::uint32_t state, std::span<const std::byte> bytes) {
 }  // namespace
 
 std::uint32_t Crc32c(std::span<const std::byte> bytes, std::uint32_t previous) {
-  const std::uint32_t state = ~previous;
-#if defined(HORA_FOLD_TARGET)
+  std::uint32_t state = ~previous;
+#if defined(__x86_64__)
   if (bytes.size() >= kMinFoldingBytes && UseFolding()) return ~ByFolding(state, bytes);
+  if (bytes.size() >= 6 * kMediumThird && UseBothPorts()) {
+    state = ByBothPorts<kLongThird>(state, bytes);
+    state = ByBothPorts<kMediumThird>(state, bytes);
+  }
 #endif
 #if defined(HORA_CRC_TARGET)
   if (UseInstruction()) return ~ByInstruction(state, bytes);

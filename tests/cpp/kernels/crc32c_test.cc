@@ -53,13 +53,14 @@ TEST_P(Crc32cTest, GivesThePublishedValues) {
 }
 
 TEST_P(Crc32cTest, AgreesWithTheDefinitionAtEveryLengthAndAlignment) {
-  const std::vector<std::byte> bytes = RandomBytes(220'000);
+  const std::vector<std::byte> bytes = RandomBytes(440'000);
   for (std::size_t length = 0; length < 2000; ++length) {
     const auto part = std::span(bytes).subspan(length % 9, length);
     ASSERT_EQ(Crc32c(part), BitByBit(part)) << length;
   }
-  for (const std::size_t length : {2'047u, 2'048u, 2'303u, 2'304u, 12'287u, 12'288u, 12'289u,
-                                   13'056u, 24'577u, 98'303u, 98'304u, 219'993u}) {
+  for (const std::size_t length :
+       {2'047u, 2'048u, 2'303u, 2'304u, 12'287u, 12'288u, 12'289u, 13'056u, 24'575u, 24'576u,
+        24'577u, 98'303u, 98'304u, 196'607u, 196'608u, 219'993u, 439'993u}) {
     const auto part = std::span(bytes).subspan(3, length);
     ASSERT_EQ(Crc32c(part), BitByBit(part)) << length;
   }
