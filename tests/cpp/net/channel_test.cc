@@ -1,6 +1,8 @@
 #include "hora/net/secure/channel.h"
 
 #include <poll.h>
+#include <sys/socket.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cstring>
@@ -139,6 +141,60 @@ TEST_P(ChannelTest, WriteResumesAfterTheSocketWasFull) {
     taken += *now;
   }
   EXPECT_EQ(got, sent);
+}
+
+// The socket is often full, so sends end inside headers, held short records and payloads.
+TEST_P(ChannelTest, PreservesTheStreamIfWritesContinueOnAFullSocket) {
+  auto [a, b] = ConnectChannels(SocketPair(), GetParam());
+  const int buffer_bytes = 1;  // the kernel's minimum
+  ASSERT_EQ(setsockopt(a.fd(), SOL_SOCKET, SO_SNDBUF, &buffer_bytes, sizeof(buffer_bytes)), 0);
+  Random random(6);
+  const std::vector<std::byte> sent = RandomBytes(1'000'000);
+  std::vector<std::byte> got(sent.size());
+  std::span<const std::byte> unsent(sent);
+  std::span<std::byte> unread(got);
+  std::size_t left = 0;  // of the current write
+  const TimePoint deadline = In(kChannelTimeout);
+  while (!unread.empty() && Now() < deadline) {
+    if (left == 0) left = std::min(unsent.size(), random() % (random() % 16 == 0 ? 40'000 : 1500));
+    const std::size_t taken = a.Write(unsent.first(left), /*continues=*/true).value();
+    unsent = unsent.subspan(taken);
+    left -= taken;
+    if (unsent.empty() || random() % 16 == 0) {
+      ASSERT_TRUE(a.Flush());
+    }
+    if (random() % 4 == 0) unread = unread.subspan(b.Read(unread, random() % 2 == 0).value());
+  }
+  EXPECT_TRUE(got == sent);
+}
+
+// A packet socket keeps the boundaries of sends.
+TEST_P(ChannelTest, HeaderSharesTheSystemCallOfItsPayload) {
+  auto [a, b] = Connect();
+  int ends[2] = {-1, -1};
+  ASSERT_EQ(socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends), 0);
+  const UniqueFd write_end(ends[0]), read_end(ends[1]);
+  ASSERT_EQ(dup2(write_end.get(), a.fd()), a.fd());
+  const std::vector<std::byte> header = RandomBytes(56), payload = RandomBytes(50'000);
+  ASSERT_EQ(a.Write(header, /*continues=*/true), header.size());
+  ASSERT_EQ(a.Write(payload), payload.size());
+  EXPECT_GT(recv(read_end.get(), nullptr, 0, MSG_PEEK | MSG_TRUNC | MSG_DONTWAIT),
+            static_cast<ssize_t>(header.size() + payload.size()));
+}
+
+TEST_P(ChannelTest, ReadStopsAtALongRecordOnRequest) {
+  auto [a, b] = ConnectChannels(SocketPair(), GetParam());
+  const std::vector<std::byte> header = RandomBytes(56), payload = RandomBytes(kLongRecordBytes);
+  for (const auto* bytes : {&header, &header, &payload, &header, &payload}) {
+    ASSERT_OK(WriteAll(a, *bytes));
+  }
+  std::vector<std::byte> got(4 * payload.size());
+  EXPECT_EQ(b.Read(got, /*stops_at_long_record=*/true), 2 * header.size());
+  EXPECT_TRUE(b.HasUnread());
+  EXPECT_EQ(b.Read(got, /*stops_at_long_record=*/true), payload.size() + header.size());
+  EXPECT_TRUE(std::ranges::equal(std::span(got).first(payload.size()), payload));
+  EXPECT_EQ(b.Read(got), payload.size());
+  EXPECT_FALSE(b.HasUnread());
 }
 
 TEST_P(ChannelTest, HasUnreadReportsBufferedBytes) {

@@ -216,6 +216,14 @@ class TcpTransportTest : public ::testing::TestWithParam<Setting> {
     EXPECT_EQ(reply, 'W');
     return std::move(channel);
   }
+  // Replaces the primary connection, and asks for the bytes from `position` on.
+  Channel ResumeAsRank1(std::uint64_t position) {
+    Channel channel =
+        DialAsRank1(GetParam().data, {.kind = ChannelId::Kind::kData, .resumes = true}).first;
+    const FrameHeader header = EncodeTransportFrame({.kind = Kind::kResume, .value = position});
+    EXPECT_EQ(channel.Write(header).value(), header.size());
+    return channel;
+  }
 
   TcpTransportOptions options_;
   const std::shared_ptr<ThreadPool> pool_ = std::make_shared<ThreadPool>(2);
@@ -520,10 +528,9 @@ Bytes ReadChunk(Channel& channel) {
 
 // CTest label: tsan-ci
 TEST_P(TcpTransportTest, BorrowedMemoryIsCopiedOnlyWhenItsOperationEnds) {
-  options_.data = SecurityMode::kTls;
   Listen(2);
   Rank(0).Begin(5, addresses_);
-  Channel first = DialAsRank1(SecurityMode::kTls, {.kind = ChannelId::Kind::kData}).first;
+  Channel first = ConnectAsRank1();
   const Bytes before = RandomBytes(100'000, 1), after = RandomBytes(100'000, 2);
   Bytes canceled = before, closed = before, running = before;
   const auto send = [&](Port& from, const MessageTag& tag, Bytes& bytes) {
@@ -542,12 +549,58 @@ TEST_P(TcpTransportTest, BorrowedMemoryIsCopiedOnlyWhenItsOperationEnds) {
   for (Bytes* bytes : {&canceled, &closed, &running}) std::ranges::copy(after, bytes->begin());
   Rank(0).Received();  // takes the transport's lock, which orders these writes before its reads
 
-  Channel second =
-      DialAsRank1(SecurityMode::kTls, {.kind = ChannelId::Kind::kData, .resumes = true}).first;
-  WriteFrame(second, {.kind = Kind::kResume, .value = 0});
+  Channel second = ResumeAsRank1(0);
   EXPECT_TRUE(ReadChunk(second) == after);
   EXPECT_TRUE(ReadChunk(second) == before);
   EXPECT_TRUE(ReadChunk(second) == before);
+
+  // Without TLS, a connection that has been repaired no longer borrows.
+  Bytes later = before;
+  const std::uint64_t id = port.SendBorrowed(1, kOtherTag, Over(later));
+  EXPECT_TRUE(ReadChunk(second) == before);
+  port.ExpectOk(id);
+  std::ranges::copy(before, running.begin());
+  std::ranges::copy(after, later.begin());
+  Rank(0).Received();
+  const bool borrows = GetParam().data == SecurityMode::kTls;
+  Channel third = ResumeAsRank1(0);
+  EXPECT_TRUE(ReadChunk(third) == (borrows ? before : after));
+  for (int i = 0; i < 2; ++i) EXPECT_TRUE(ReadChunk(third) == before);
+  EXPECT_TRUE(ReadChunk(third) == (borrows ? after : before));
+  WriteFrame(third, {.kind = Kind::kGoodbye});
+}
+
+// CTest label: tsan-ci
+TEST_P(TcpTransportTest, ResetInsideAChunkResendsItsBorrowedAndCopiedSegments) {
+  Listen(2);
+  Rank(0).Begin(5, addresses_);
+  std::optional<Channel> first = ConnectAsRank1();
+  const Bytes original = RandomBytes(150'000);
+  Bytes sent = original;
+  std::vector<std::span<std::byte>> segments;
+  std::span<std::byte> rest(sent);
+  for (const std::size_t bytes : {1000u, 60'000u, 2000u, 3000u, 80'000u, 4000u}) {
+    segments.push_back(rest.first(bytes));
+    rest = rest.subspan(bytes);
+  }
+  Port port(Rank(0), 1);
+  const std::uint64_t id = port.SendBorrowed(1, kTag, ByteStream(segments));
+  const std::size_t headers = 2 * kFrameHeaderBytes;
+  ReadExactly(*first, headers + 30'000);
+  port.ExpectOk(id);
+  // The changed bytes show which segments the log has borrowed.
+  Bytes expected = original;
+  for (const std::span<std::byte> segment : segments) {
+    segment[0] = ~segment[0];
+    if (segment.size() >= 60'000) expected[segment.data() - sent.data()] = segment[0];
+  }
+  Rank(0).Received();
+  first->ResetOnClose();
+  first.reset();
+
+  Channel second = ResumeAsRank1(headers);
+  ReadExactly(second, kFrameHeaderBytes);  // kResume
+  EXPECT_TRUE(ReadExactly(second, sent.size()) == expected);
   WriteFrame(second, {.kind = Kind::kGoodbye});
 }
 
@@ -1028,6 +1081,82 @@ TEST_P(TcpTransportChecksumTest, MessageIsNotDeliveredBeforeItsRecordIsVerified)
   transports_[1].reset();
   shutdown(socket.get(), SHUT_WR);
   EXPECT_EQ(port.Await(receive).status.code(), StatusCode::kPeerFailed);
+}
+
+// Sends `payload` as one record whose last byte changes after the checksum.
+void WriteCorrupted(Channel& channel, const Bytes& payload) {
+  int ends[2];
+  ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, ends), 0);
+  const UniqueFd write_end(ends[0]), read_end(ends[1]), socket(dup(channel.fd()));
+  ASSERT_EQ(dup2(write_end.get(), channel.fd()), channel.fd());
+  ASSERT_EQ(channel.Write(payload).value(), payload.size());
+  ASSERT_EQ(dup2(socket.get(), channel.fd()), channel.fd());
+  Bytes record(2 * payload.size());
+  record.resize(ReceiveSome(read_end.get(), record).value());
+  record.back() = ~record.back();
+  ASSERT_EQ(SendSome(channel.fd(), record).value(), record.size());
+}
+
+// Announces message `number` to rank 0, and sends its only chunk with a checksum error.
+void SendCorruptedMessage(Channel& channel, std::uint64_t number, const Bytes& payload) {
+  WriteFrame(channel, {.kind = Kind::kEager,
+                       .context = 1,
+                       .message = number,
+                       .value = payload.size(),
+                       .tag = kTag});
+  WriteFrame(channel, ChunkFrame(number, 0, ZeroBlocks(payload.size())));
+  WriteCorrupted(channel, payload);
+}
+
+void ExpectReset(Channel& channel) {
+  ASSERT_TRUE(AwaitSocket(channel.fd(), POLLIN, In(seconds(60))));
+  Bytes bytes(1);
+  const Result<std::size_t> got = channel.Read(bytes);
+  ASSERT_FALSE(got);
+  EXPECT_EQ(got.error().reason(), ErrorReason::kConnectionReset) << got.error().message();
+}
+
+TEST_P(TcpTransportChecksumTest, ChecksumErrorIsRepairedOnlyWhileThePeerMayBorrow) {
+  Listen(2);
+  Rank(0).Begin(5, addresses_);
+  Channel first = ConnectAsRank1();
+  Port port(Rank(0), 1);
+  const Bytes sent = RandomBytes(20'000);
+  Bytes got(sent.size());
+  const std::uint64_t repaired = port.Receive(1, kTag, Over(got));
+  SendCorruptedMessage(first, 1, sent);
+  ASSERT_NO_FATAL_FAILURE(ExpectReset(first));
+  EXPECT_FALSE(port.IsDone(repaired));
+
+  Channel second = ResumeAsRank1(0);
+  const FrameHeader resume =
+      EncodeTransportFrame({.kind = Kind::kResume, .value = 2 * kFrameHeaderBytes});
+  EXPECT_TRUE(std::ranges::equal(ReadExactly(second, kFrameHeaderBytes), resume));
+  ASSERT_EQ(second.Write(sent).value(), sent.size());
+  port.ExpectOk(repaired);
+  EXPECT_TRUE(got == sent);
+
+  const std::uint64_t failed = port.Receive(1, kTag, Over(got));
+  SendCorruptedMessage(second, 2, sent);
+  const Status status = port.Await(failed).status;
+  EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
+  EXPECT_NE(status.message().find("corrupted in transit"), std::string::npos) << status.message();
+  EXPECT_EQ(status.message().find("tensor"), std::string::npos) << status.message();
+}
+
+TEST_P(TcpTransportChecksumTest, ChecksumErrorNamesBothCausesIfItsRepairFails) {
+  Listen(2);
+  Rank(0).Begin(5, addresses_);
+  Channel channel = ConnectAsRank1();
+  transports_[1].reset();
+  Port port(Rank(0), 1);
+  const std::uint64_t receive = port.Receive(1, kTag);
+  SendCorruptedMessage(channel, 1, RandomBytes(20'000));
+  const Status status = port.Await(receive).status;
+  EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
+  for (const char* cause : {"modified a tensor", "the network corrupts data"}) {
+    EXPECT_NE(status.message().find(cause), std::string::npos) << status.message();
+  }
 }
 
 // All ranks derive the same messages from the seed, and post them in their own order and layout.

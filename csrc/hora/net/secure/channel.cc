@@ -28,8 +28,8 @@ Result<std::size_t> Channel::Write(std::span<const std::byte> bytes, bool contin
   return CheckResult(bytes.empty() ? 0 : records_->Write(socket_.get(), bytes, continues));
 }
 
-Result<std::size_t> Channel::Read(std::span<std::byte> into) {
-  return CheckResult(into.empty() ? 0 : records_->Read(socket_.get(), into));
+Result<std::size_t> Channel::Read(std::span<std::byte> into, bool stops_at_long_record) {
+  return CheckResult(into.empty() ? 0 : records_->Read(socket_.get(), into, stops_at_long_record));
 }
 
 Result<bool> Channel::Flush() { return CheckResult(records_->Flush(socket_.get())); }
@@ -38,11 +38,12 @@ bool Channel::HasUnread() const { return records_->HasUnread(); }
 
 bool Channel::HasEnded() const { return records_->has_ended; }
 
+bool Channel::HasChecksumError() const { return records_->HasChecksumError(); }
+
 std::size_t Channel::UnverifiedBytes() const { return records_->UnverifiedBytes(); }
 
 std::size_t Channel::MaxIncompleteBytes() const {
-  constexpr std::size_t kTlsRecordBytes = 16u << 10;
-  return security_mode_ == SecurityMode::kTls ? kTlsRecordBytes : 0;
+  return security_mode_ == SecurityMode::kTls ? kLongRecordBytes : 0;
 }
 
 void Channel::ResetOnClose() {

@@ -18,6 +18,9 @@ enum class SecurityMode : std::uint8_t {
   kChecksum = 3,  // records with CRC-32C: detects accidental corruption only
 };
 
+// The largest TLS record has this payload. Shorter records are called short in every mode.
+inline constexpr std::size_t kLongRecordBytes = 16u << 10;
+
 // Created by Handshake. Owns the socket. One thread may write while another reads. No call blocks.
 // A closed connection, a modified record or a protocol error causes a permanent kPeerFailed error.
 // The first error after a reset has the reason kConnectionReset.
@@ -41,14 +44,18 @@ class Channel {
   Result<std::size_t> Write(std::span<const std::byte> bytes, bool continues = false);
   // Returns the number of bytes read, or 0 if the call would block. Data is returned only after its
   // record is verified, except with kChecksum, where a later call reports a corrupted record.
-  Result<std::size_t> Read(std::span<std::byte> into);
+  // With `stops_at_long_record`, a call that has data does not begin a long record, so that the
+  // caller can choose that record's destination. Two calls of Write never share a record.
+  Result<std::size_t> Read(std::span<std::byte> into, bool stops_at_long_record = false);
 
   // Sends accepted bytes that are still buffered. Returns true when none remain.
   Result<bool> Flush();
   // Returns true if Read would return buffered data, or an error that follows such data, even
-  // though the socket is not readable.
+  // though the socket is not readable. Also returns true if Read has stopped at a long record.
   bool HasUnread() const;
   bool HasEnded() const;  // whether Read has failed because of the socket, and not of its data
+  bool HasChecksumError()
+      const;  // whether Read has failed because a payload does not match its CRC
   // Returns how many of the last bytes that Read returned belong to an unverified record.
   std::size_t UnverifiedBytes() const;
   // Returns how many bytes of an incomplete record may have left the socket without being returned.

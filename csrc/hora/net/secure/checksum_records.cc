@@ -1,5 +1,5 @@
 // Records of SecurityMode::kChecksum: [length, payload CRC, sequence number, header CRC] [payload].
-// The payload moves directly between the caller's memory and the socket, without a copy.
+// A long payload moves directly between the caller's memory and the socket, without a copy.
 #include <sys/socket.h>
 
 #include <algorithm>
@@ -9,6 +9,7 @@
 #include "hora/kernels/crc32c.h"
 #include "hora/net/secure/records.h"
 #include "hora/net/socket/byte_order.h"
+#include "hora/net/socket/fixed_buffer.h"
 #include "hora/net/socket/io.h"
 
 namespace hora {
@@ -16,6 +17,7 @@ namespace {
 
 // Half of a typical L2 cache, so that the kernel's copy and the checksum share cache lines.
 constexpr std::size_t kChecksumPayload = 256u << 10;
+constexpr std::size_t kChecksumPrefixBytes = 4u << 10;
 using Header = std::array<std::byte, 16>;
 
 struct RecordHeader {
@@ -38,22 +40,32 @@ class ChecksumWriter {
  public:
   Result<std::size_t> Write(int fd, std::span<const std::byte> bytes, bool continues) {
     if (!failure_.ok()) return Fail(failure_);
+    // A short record shares the system call of the next one, whose header must also fit.
+    if (continues && payload_left_ == 0 && bytes.size() + 2 * sizeof(Header) <= prefix_.room()) {
+      AppendHeader(bytes);
+      prefix_.Append(bytes);
+      return bytes.size();
+    }
     std::size_t taken = 0;
     while (!bytes.empty()) {
-      if (payload_left_ == 0) Begin(bytes.first(std::min(bytes.size(), kChecksumPayload)));
+      if (payload_left_ == 0) {
+        payload_left_ = std::min(bytes.size(), kChecksumPayload);
+        AppendHeader(bytes.first(payload_left_));
+      }
+      const std::span<const std::byte> prefix = prefix_.held();
       const auto payload = bytes.first(std::min(bytes.size(), payload_left_));
       const std::array<iovec, 2> buffers{
-          iovec{header_.data() + header_.size() - header_left_, header_left_},
+          iovec{const_cast<std::byte*>(prefix.data()), prefix.size()},
           iovec{const_cast<std::byte*>(payload.data()), payload.size()}};
       Result<std::size_t> sent =
-          SendSome(fd, std::span(buffers).subspan(header_left_ == 0 ? 1 : 0), continues);
+          SendSome(fd, std::span(buffers).subspan(prefix.empty() ? 1 : 0), continues);
       // Report the accepted bytes first. The socket reports a reset only once.
       if (!sent) failure_ = sent.error();
       if (!sent && taken == 0) return sent;
       if (!sent || *sent == 0) break;
-      const std::size_t header_bytes = std::min(*sent, header_left_);
-      header_left_ -= header_bytes;
-      const std::size_t payload_bytes = *sent - header_bytes;
+      const std::size_t prefix_bytes = std::min(*sent, prefix.size());
+      prefix_.Drop(prefix_bytes);
+      const std::size_t payload_bytes = *sent - prefix_bytes;
       payload_left_ -= payload_bytes;
       bytes = bytes.subspan(payload_bytes);
       taken += payload_bytes;
@@ -61,27 +73,36 @@ class ChecksumWriter {
     return taken;
   }
 
- private:
-  void Begin(std::span<const std::byte> payload) {
-    header_ = EncodeHeader({.length = static_cast<std::uint32_t>(payload.size()),
-                            .checksum = Crc32c(payload),
-                            .number = number_++});
-    header_left_ = header_.size();
-    payload_left_ = payload.size();
+  Result<bool> Flush(int fd) {
+    if (prefix_.empty()) return true;
+    if (!failure_.ok()) return Fail(failure_);
+    Result<bool> sent = prefix_.SendTo(fd);
+    if (!sent) failure_ = sent.error();
+    return sent;
   }
 
-  Header header_{};
-  std::size_t header_left_ = 0;
-  std::size_t payload_left_ = 0;  // unsent bytes of the current record
+ private:
+  void AppendHeader(std::span<const std::byte> payload) {
+    prefix_.Append(EncodeHeader({.length = static_cast<std::uint32_t>(payload.size()),
+                                 .checksum = Crc32c(payload),
+                                 .number = number_++}));
+  }
+
+  FixedBuffer prefix_{kChecksumPrefixBytes};  // short records, and the header of the current one
+  std::size_t payload_left_ = 0;              // unsent bytes of the current record
   std::uint32_t number_ = 0;
   Status failure_;
 };
 
 class ChecksumReader {
  public:
-  Result<std::size_t> Read(int fd, std::span<std::byte> into, bool& has_ended) {
+  Result<std::size_t> Read(int fd, std::span<std::byte> into, bool stops_at_long_record,
+                           bool& has_ended) {
     std::size_t delivered = 0;
+    has_stopped_ = false;
     while (!into.empty() && failure_.ok()) {
+      has_stopped_ = stops_at_long_record && delivered > 0 && payload_left_ >= kLongRecordBytes;
+      if (has_stopped_) break;
       const auto payload = into.first(std::min(into.size(), payload_left_));
       // Read the next header in the same system call as the end of the payload.
       const bool reads_header = payload.size() == payload_left_;
@@ -99,7 +120,9 @@ class ChecksumReader {
         delivered += payload_bytes;
         into = into.subspan(payload_bytes);
       }
-      if (!failure_.ok()) shutdown(fd, SHUT_RDWR);
+      // After a checksum error the owner may reset the connection. The peer must not see a close
+      // before that, which it could take for an exit.
+      if (!failure_.ok()) shutdown(fd, has_checksum_error_ ? SHUT_RD : SHUT_RDWR);
       // After a short read the socket is empty.
       if (*got < payload.size() + (reads_header ? header_missing : 0)) break;
     }
@@ -109,6 +132,8 @@ class ChecksumReader {
   }
 
   std::size_t unverified() const { return unverified_; }
+  bool has_stopped() const { return has_stopped_; }
+  bool has_checksum_error() const { return has_checksum_error_; }
 
  private:
   // Returns true if `payload` may be delivered. The header that follows may still set failure_.
@@ -120,6 +145,7 @@ class ChecksumReader {
         failure_ = Error(StatusCode::kPeerFailed,
                          "record {} was corrupted in transit: its checksum is {:08x}, not {:08x}",
                          record_.number, crc_, record_.checksum);
+        has_checksum_error_ = true;
         return false;
       }
       unverified_ = payload_left_ == 0 ? 0 : unverified_ + payload.size();
@@ -154,6 +180,8 @@ class ChecksumReader {
   std::size_t unverified_ = 0;  // delivered bytes of the current record
   std::uint32_t crc_ = 0;
   std::uint32_t number_ = 0;  // sequence number of the next record
+  bool has_stopped_ = false;  // the last Read, before a long record
+  bool has_checksum_error_ = false;
   Status failure_;
 };
 
@@ -162,12 +190,12 @@ class ChecksumRecords final : public Channel::Records {
   Result<std::size_t> Write(int fd, std::span<const std::byte> bytes, bool continues) override {
     return writer_.Write(fd, bytes, continues);
   }
-  Result<std::size_t> Read(int fd, std::span<std::byte> into) override {
-    return reader_.Read(fd, into, has_ended);
+  Result<std::size_t> Read(int fd, std::span<std::byte> into, bool stops_at_long_record) override {
+    return reader_.Read(fd, into, stops_at_long_record, has_ended);
   }
-  // Write buffers nothing.
-  Result<bool> Flush(int /*fd*/) override { return true; }
-  bool HasUnread() const override { return false; }
+  Result<bool> Flush(int fd) override { return writer_.Flush(fd); }
+  bool HasUnread() const override { return reader_.has_stopped(); }
+  bool HasChecksumError() const override { return reader_.has_checksum_error(); }
   std::size_t UnverifiedBytes() const override { return reader_.unverified(); }
 
  private:

@@ -16,9 +16,11 @@ class Channel::Records {
   virtual ~Records() = default;
   virtual Result<std::size_t> Write(int fd, std::span<const std::byte> bytes,
                                     bool continues = false) = 0;
-  virtual Result<std::size_t> Read(int fd, std::span<std::byte> into) = 0;
+  virtual Result<std::size_t> Read(int fd, std::span<std::byte> into,
+                                   bool stops_at_long_record = false) = 0;
   virtual Result<bool> Flush(int fd) = 0;
   virtual bool HasUnread() const = 0;
+  virtual bool HasChecksumError() const { return false; }
   virtual std::size_t UnverifiedBytes() const { return 0; }
 
   bool resets_on_close = false;  // the destructor then sends no last record

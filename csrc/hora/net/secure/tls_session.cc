@@ -240,13 +240,18 @@ Result<bool> TlsSession::Flush(int fd) {
   return Send(fd);
 }
 
-Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into) {
+Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into, bool stops_at_long_record) {
   const MutexLock lock(mutex_);
   std::span<std::byte> rest = into;
   bool drained = false;  // the socket had less data than the buffer could take
   ERR_clear_error();     // once for all records: it takes a tenth as long as decrypting one
   while (!rest.empty() && read_failure_.ok()) {
-    if (!in_.empty() || SSL_pending(ssl_) > 0) {
+    const auto pending = static_cast<std::size_t>(SSL_pending(ssl_));
+    const bool may_stop = stops_at_long_record && rest.size() < into.size();
+    if (may_stop && pending >= kLongRecordBytes) break;
+    if (may_stop && pending == 0 && !in_.empty()) {
+      Decrypt(fd, {});  // reveals the length of the next record
+    } else if (!in_.empty() || pending > 0) {
       rest = rest.subspan(Decrypt(fd, rest));
     } else if (drained) {
       break;

@@ -39,7 +39,8 @@ class TlsSession final : public Channel::Records {
 
   Result<std::size_t> Write(int fd, std::span<const std::byte> bytes,
                             bool continues = false) override;
-  Result<std::size_t> Read(int fd, std::span<std::byte> into) override;
+  Result<std::size_t> Read(int fd, std::span<std::byte> into,
+                           bool stops_at_long_record = false) override;
   Result<bool> Flush(int fd) override;
   bool HasUnread() const override { return has_unread_.load(std::memory_order_relaxed); }
 

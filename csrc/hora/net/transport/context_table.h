@@ -62,6 +62,7 @@ class ContextTable {
   void Wake(TransportContext& context);
   void ReportFailure(TransportContext& context, int peer, const Status& cause);
 
+  bool has_callbacks() const { return !due_.empty(); }
   // The caller must release the lock and then pass the result to Run.
   std::vector<Callback> TakeCallbacks();
   static void Run(const std::vector<Callback>& callbacks);

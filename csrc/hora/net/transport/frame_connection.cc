@@ -9,6 +9,10 @@
 //
 // The direction from B to A is repaired in the same way. If the new channel breaks too, the steps
 // repeat. The layers above notice only a delay.
+//
+// Without TLS, the CRC and the kernel both read a borrowed tensor. If the program modifies it in
+// between, the receiver finds a checksum error, and repairs the connection as after a reset. Only
+// the first channel of such a connection borrows, so a later checksum error is the network's fault.
 #include "hora/net/transport/frame_connection.h"
 
 #include <sys/epoll.h>
@@ -38,6 +42,7 @@ void FrameConnection::Attach(Channel channel, bool resumes) {
   channel_.emplace(std::move(channel));
   max_low_watermark_ = MaxLowWatermark(channel_->fd());
   awaits_resume_ = resumes;
+  borrows_ = !resumes || channel_->security_mode() == SecurityMode::kTls;
   if (!resumes) return;
   resume_frame_.Append(
       EncodeTransportFrame({.kind = TransportFrame::Kind::kResume, .value = processed_}));
@@ -64,6 +69,7 @@ Status FrameConnection::HandlePosition(const TransportFrame& frame) {
     // An acknowledgment that is sent again may be older than the position of kResume.
     if (frame.value <= log_.acknowledged() || log_.Acknowledge(frame.value)) return Status::Ok();
   } else if (log_.Rewind(frame.value)) {
+    if (!borrows_) log_.CopyBorrowed(std::nullopt, std::nullopt);
     return Status::Ok();
   }
   return InvalidFrame(frame, "a position that is out of range");
@@ -85,11 +91,14 @@ bool FrameConnection::can_write() const {
 
 bool FrameConnection::PrepareTransfer() {
   direct_in_ = {};
+  buffered_limit_ = 0;
   const bool reads = is_reading() && is_readable_;
-  if (reads && reads_payload() && payload_.left > 0 && payload_.is_wanted()) {
-    const auto [offset, bytes] = payload_.run;
-    const auto segment = payload_.message->into.FirstSegment(payload_.offset + offset, bytes);
-    if (segment.size() >= std::min(kMinDirectBytes, payload_.left)) direct_in_ = segment;
+  if (reads && reads_payload() && payload_.left > 0) {
+    buffered_limit_ = payload_.is_wanted() ? payload_.BytesBeforeLongSegment() : payload_.left;
+    if (buffered_limit_ == 0) {
+      const auto [offset, bytes] = payload_.run;
+      direct_in_ = payload_.message->into.FirstSegment(payload_.offset + offset, bytes);
+    }
   }
   return reads || can_write();
 }
@@ -100,11 +109,8 @@ bool FrameConnection::is_bulk() const {
 
 void FrameConnection::Transfer() {
   transferred_ = 0;
-  for (const std::span<const std::byte> segment : chunk_segments_) {
-    std::memcpy(chunk_copy_, segment.data(), segment.size());
-    chunk_copy_ += segment.size();
-  }
-  chunk_segments_.clear();
+  for (const auto& [from, to] : copies_) std::memcpy(to, from.data(), from.size());
+  copies_.clear();
   if (can_write()) {
     const Result<bool> is_written = Write();
     needs_flush_ = is_blocked_ = is_written && !*is_written;
@@ -136,23 +142,26 @@ Result<bool> FrameConnection::Write() {
 }
 
 void FrameConnection::Read() {
-  std::span<std::byte> into = direct_in_;
-  if (into.empty()) {
-    into = in_.Room();
-    // Reading only the header lets the whole chunk go directly to its destination.
-    if (expects_chunk_ && !payload_.is_expected() && in_.empty())
-      into = into.first(kFrameHeaderBytes);
-  }
+  std::span<std::byte> into = direct_in_.empty() ? in_.Room() : direct_in_;
+  if (buffered_limit_ > 0) into = into.first(std::min(into.size(), buffered_limit_));
   if (into.empty()) {
     read_error_ = Error(StatusCode::kPeerFailed, "{}: received frames in an oversized record",
                         channel_->peer_name());
     return;
   }
-  const Result<std::size_t> got = channel_->Read(into);
+  // A long record after a header is its payload, which can then go directly to its destination.
+  const bool reads_headers = direct_in_.empty() && buffered_limit_ == 0;
+  const Result<std::size_t> got = channel_->Read(into, /*stops_at_long_record=*/reads_headers);
   if (!got) {
     // The kernel reports a reset once. If a write has received it, a read sees an orderly close.
     read_error_ =
         write_error_.reason() == ErrorReason::kConnectionReset ? write_error_ : got.error();
+    if (needs_copy()) {
+      read_error_ = Error(got.error(),
+                          "{}. Either the sender modified a tensor during its operation, or the "
+                          "network corrupts data",
+                          got.error().message());
+    }
     return;
   }
   if (direct_in_.empty()) {
@@ -165,27 +174,32 @@ void FrameConnection::Read() {
   is_readable_ = *got == into.size() || channel_->HasUnread();
 }
 
-// The copy waits for Transfer, which may run in parallel with that of other connections.
+// The copies wait for Transfer, which may run in parallel with that of other connections.
 void FrameConnection::AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros) {
   AcknowledgeIfDue(/*is_idle_time=*/true);
-  Append(ChunkFrame(chunk.message->number, chunk.offset, zeros));
-  zeros.ForEachSentSegment(chunk.message->bytes, chunk.offset,
-                           [&](auto segment) { chunk_segments_.push_back(segment); });
-  const OutgoingMessage& message = *chunk.message;
-  if (message.may_borrow && CanBorrowChunk()) {
-    log_.AppendBorrowed(chunk_segments_.front(), message.context->id, message.tag.operation);
-    chunk_segments_.clear();
-  } else if (!chunk_segments_.empty()) {
-    chunk_copy_ = log_.Append(zeros.payload_bytes()).data();
-  }
+  OutgoingMessage& message = *chunk.message;
+  Append(ChunkFrame(message.number, chunk.offset, zeros));
+  // Consecutive segments that are not borrowed share one space in the log.
+  std::size_t first_copy = copies_.size(), copied_bytes = 0;
+  const auto append_copies = [&] {
+    if (copied_bytes == 0) return;
+    std::byte* to = log_.Append(std::exchange(copied_bytes, 0)).data();
+    for (; first_copy < copies_.size(); ++first_copy) {
+      copies_[first_copy].to = to;
+      to += copies_[first_copy].from.size();
+    }
+  };
+  zeros.ForEachSentSegment(message.bytes, chunk.offset, [&](std::span<const std::byte> segment) {
+    if (message.may_borrow && borrows_ && segment.size() >= kMinDirectBytes) {
+      append_copies();
+      log_.AppendBorrowed(segment, message.context->id, message.tag.operation);
+    } else {
+      copies_.push_back({.from = segment});
+      copied_bytes += segment.size();
+    }
+  });
+  append_copies();
   chunk_ = std::move(chunk);
-}
-
-// TLS reads each byte once. The CRC and the kernel would both read it, so a program that changes a
-// tensor during its transfer would cause a checksum error, which blames the network.
-bool FrameConnection::CanBorrowChunk() const {
-  return channel_->security_mode() == SecurityMode::kTls && chunk_segments_.size() == 1 &&
-         chunk_segments_.front().size() >= kMinDirectBytes;
 }
 
 std::optional<OutgoingChunk> FrameConnection::TakeSentChunk() {
@@ -213,15 +227,26 @@ std::optional<std::span<const std::byte, kFrameHeaderBytes>> FrameConnection::Pe
   return in_.held().first<kFrameHeaderBytes>();
 }
 
-void FrameConnection::DropHeader(bool expects_chunk) {
+void FrameConnection::DropHeader() {
   in_.Drop(kFrameHeaderBytes);
   if (!awaits_resume_) processed_ += kFrameHeaderBytes;
-  expects_chunk_ = expects_chunk;
 }
 
 void FrameConnection::Payload::Restart() {
   run = zeros.NextSent(0);
   left = zeros.payload_bytes();
+}
+
+std::size_t FrameConnection::Payload::BytesBeforeLongSegment() const {
+  std::size_t bytes = 0;
+  for (ZeroBlocks::Run next = run; bytes < std::min(left, kFrameBufferBytes);) {
+    const std::size_t segment = message->into.FirstSegment(offset + next.offset, next.bytes).size();
+    if (segment >= std::min(kMinDirectBytes, left)) break;
+    bytes += segment;
+    next = {next.offset + segment, next.bytes - segment};
+    if (next.bytes == 0) next = zeros.NextSent(next.offset);
+  }
+  return bytes;
 }
 
 void FrameConnection::ExpectPayload(std::shared_ptr<IncomingMessage> message,

@@ -23,8 +23,9 @@ namespace hora {
 // replaces another begins with a kResume frame in each direction, from whose position the other end
 // sends its log again. No frame is therefore lost or processed twice.
 //
-// Long payloads are read directly into the caller's memory. No call blocks. Not thread-safe, but
-// Transfer uses nothing that another connection uses, so several can transfer at the same time.
+// Long segments of a payload move directly between the caller's memory and the channel. No call
+// blocks. Not thread-safe, but Transfer uses nothing that another connection uses, so several can
+// transfer at the same time.
 class FrameConnection {
  public:
   explicit FrameConnection(BlockPool& pool) : log_(pool) {}
@@ -65,12 +66,15 @@ class FrameConnection {
   const Status& read_error() const { return read_error_; }
   // Returns whether the network has caused the read error, and not the peer or corrupted data.
   bool is_reset() const { return read_error_.reason() == ErrorReason::kConnectionReset; }
+  // Returns whether the read error may come from borrowed memory that has changed between the
+  // peer's checksum and its send. A new channel then delivers the payload from a copy.
+  bool needs_copy() const { return borrows_ && channel_->HasChecksumError(); }
   bool TakeHasReceived() { return std::exchange(has_received_, false); }
   bool is_reading() const { return channel_ && is_reading_; }
   void SetReading(bool is_reading);
   // Returns the next header if it has arrived, and no payload precedes it.
   std::optional<std::span<const std::byte, kFrameHeaderBytes>> PeekHeader() const;
-  void DropHeader(bool expects_chunk);
+  void DropHeader();
   // Declares that the payload of a kChunk frame for `message` follows. A null message discards it.
   void ExpectPayload(std::shared_ptr<IncomingMessage> message, const TransportFrame& chunk);
   // Stores the payload that has arrived, and reports it to `receiver` once it is complete.
@@ -88,12 +92,18 @@ class FrameConnection {
     std::size_t left = 0;  // bytes that have yet to arrive
 
     void Restart();
+    // Returns how many of the next bytes precede a segment that is long enough for a direct read.
+    std::size_t BytesBeforeLongSegment() const;
     bool is_expected() const { return zeros.chunk_bytes() > 0; }
     bool is_wanted() const { return message != nullptr && !message->into.empty(); }
   };
 
+  struct PendingCopy {
+    std::span<const std::byte> from;
+    std::byte* to = nullptr;
+  };
+
   bool can_write() const;
-  bool CanBorrowChunk() const;
   bool reads_payload() const { return payload_.is_expected() && !awaits_resume_; }
   Result<bool> Write();  // returns false if the socket is full
   void Read();
@@ -102,25 +112,25 @@ class FrameConnection {
   std::optional<Channel> channel_;
   std::size_t transferred_ = 0;
   bool awaits_resume_ = false;
+  bool borrows_ = false;  // equal at both ends of a channel
 
   ReplayLog log_;
   FixedBuffer resume_frame_{kFrameHeaderBytes};  // precedes the log, and is not a part of it
   OutgoingChunk chunk_;
-  std::vector<std::span<const std::byte>> chunk_segments_;  // Transfer copies them to chunk_copy_
-  std::byte* chunk_copy_ = nullptr;
+  std::vector<PendingCopy> copies_;  // from chunk_ to log_, which Transfer makes
   bool is_blocked_ = false;
   bool needs_flush_ = false;
   Status write_error_;
 
   FixedBuffer in_{kFrameBufferBytes + kFrameHeaderBytes};
   std::span<std::byte> direct_in_;  // replaces in_ for one Transfer
+  std::size_t buffered_limit_ = 0;  // bytes of a payload that this Transfer may read into in_
   std::size_t direct_received_ = 0;
   Payload payload_;
   std::uint64_t processed_ = 0;     // a position in the peer's log
   std::uint64_t acknowledged_ = 0;  // the last one that this end has reported
   std::size_t low_watermark_ = 1;   // of the socket
   std::size_t max_low_watermark_ = 1;
-  bool expects_chunk_ = false;
   bool is_reading_ = true;
   bool is_readable_ = true;
   bool has_received_ = false;

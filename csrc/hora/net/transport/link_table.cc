@@ -220,8 +220,13 @@ bool LinkTable::Transfer() {
     });
     if (active_.empty()) break;
     bytes += TransferReady(threads);
+    const bool is_bulk =
+        bytes > kFrameBufferBytes || std::ranges::any_of(ready_, &FrameConnection::is_bulk);
     for (PeerLink* const link : active_) link->Finish();
     for (PeerLink* const link : active_) Settle(*link);
+    // The owner of a completion may post the receive for the next chunk, which would otherwise be
+    // stored as an early message and copied. It also finds the completed chunk in the cache.
+    if (is_bulk && resources_.contexts.has_callbacks()) break;
   }
   return bytes > 0;
 }

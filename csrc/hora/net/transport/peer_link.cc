@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/logging.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"
 
@@ -231,6 +232,12 @@ void PeerLink::ReadFrames(Stripe& stripe) {
     if (!header) {
       if (connection.read_error().ok()) return;
       if (connection.is_reset() && stripe.is_confirmed) return Repair(stripe, DialKind::kRepair);
+      if (connection.needs_copy() && stripe.is_confirmed) {
+        Log(LogLevel::kInfo, resources_.rank,
+            fmt::format("asks rank {} to send again: {}", peer_,
+                        connection.read_error().message()));
+        return Repair(stripe, DialKind::kRepair);
+      }
       // A peer that has heard kGoodbye closes the connection.
       if (stripe.channel()->HasEnded() && stripe.is_confirmed && !stripe.has_said_goodbye) {
         return Repair(stripe, DialKind::kReopen);
@@ -246,7 +253,7 @@ void PeerLink::ReadFrames(Stripe& stripe) {
       stripe.is_paused = true;
       return connection.SetReading(false);
     }
-    connection.DropHeader(/*expects_chunk=*/is_chunk || &stripe != stripes_.data());
+    connection.DropHeader();
     const Status status = HandleFrame(stripe, *frame);
     if (!status.ok()) return HandleBroken(stripe, WithPeerName(address_, status));
     connection.AdvancePayload(receiver_);

@@ -50,10 +50,11 @@ void ReplayLog::AppendBorrowed(std::span<const std::byte> bytes, std::uint64_t c
   end_ += bytes.size();
 }
 
-void ReplayLog::CopyBorrowed(std::uint64_t context, std::optional<std::uint64_t> operation) {
+void ReplayLog::CopyBorrowed(std::optional<std::uint64_t> context,
+                             std::optional<std::uint64_t> operation) {
   for (Block& block : blocks_) {
-    if (block.copy || block.context != context || (operation && block.operation != *operation))
-      continue;
+    if (block.copy || (context && block.context != *context)) continue;
+    if (operation && block.operation != *operation) continue;
     block.copy.emplace(pool_.Take(block.borrowed.size())).Append(block.borrowed);
   }
 }

@@ -40,8 +40,9 @@ class ReplayLog {
   // Appends at most kChunkBytes without a copy. They must stay valid until CopyBorrowed.
   void AppendBorrowed(std::span<const std::byte> bytes, std::uint64_t context,
                       std::uint64_t operation);
-  // Copies the unacknowledged bytes that are borrowed from `operation`, or from the whole context.
-  void CopyBorrowed(std::uint64_t context, std::optional<std::uint64_t> operation);
+  // Copies the unacknowledged bytes that are borrowed from `context` and `operation`. An empty
+  // argument matches all.
+  void CopyBorrowed(std::optional<std::uint64_t> context, std::optional<std::uint64_t> operation);
 
   std::uint64_t acknowledged() const { return acknowledged_; }
   std::uint64_t unsent() const { return end_ - sent_; }

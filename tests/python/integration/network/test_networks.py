@@ -149,6 +149,12 @@ def test_job_survives_resets_of_all_its_connections(data_plane):
         ranks.call(dist.destroy_process_group)
 
 
+def test_job_without_tls_survives_a_tensor_that_changes_while_it_is_sent():
+    with logged_job([1, 1], {"HORA_DATA_PLANE": "auth"}) as (_, ranks):
+        ranks.call(on_faulty_rank.broadcast_while_modifying, 4 * MIB)
+        assert "corrupt" not in logs(ranks)
+
+
 def test_job_survives_a_firewall_that_forgets_its_connections():
     with job([1, 1]) as (network, ranks):
         ranks.call(on_rank.allreduce_buckets, 1, MIB)

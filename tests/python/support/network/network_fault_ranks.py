@@ -85,6 +85,17 @@ def allreduce_during_resets(rounds: int) -> int:
     return count
 
 
+def broadcast_while_modifying(count: int) -> None:
+    """Rank 0 keeps flipping one bit of each element while it sends them."""
+    tensor = torch.ones(count, dtype=torch.int32)
+    work = dist.broadcast(tensor, 0, async_op=True)
+    while dist.get_rank() == 0 and not work.is_completed():
+        tensor.bitwise_xor_(2)
+    work.wait()
+    assert tensor.bitwise_or(2).eq(3).all()
+    allreduce_buckets(1, count)
+
+
 def bits_of_sums(counts: tuple[int, ...]) -> set[bytes]:
     """Returns the distinct beginnings of the sums of tensors that differ only in their length."""
     pattern = torch.randn(64, generator=torch.Generator().manual_seed(dist.get_rank()))
