@@ -121,12 +121,16 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   if (status.code() == StatusCode::kInvalidArgument) return InProcessSet(options_.id, status);
   // NOLINTNEXTLINE(bugprone-use-after-move): Push leaves a rejected entry alone.
   if (!status.ok()) return is_direct && ReceiveAfterFailure(entry) ? Status::Ok() : status;
-  const bool will_be_seen =
-      will_wait || loop_.DefersSubmissions() ||
-      (collecting_.load() &&
-       queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_, transport_).bytes);
-  if (!will_be_seen) bell().Ring(/*urgent=*/true);
+  if (!will_wait && !WillSeeSubmissions()) bell().Ring(/*urgent=*/true);
   return Status::Ok();
+}
+
+// Returns true if a thread takes the fresh submissions in time without being woken.
+bool ProcessSet::WillSeeSubmissions() const {
+  if (loop_.DefersSubmissions()) return true;
+  if (loop_.AwaitsMoreSubmissions()) return background_wakes_at_.load() <= loop_.next_step();
+  return collecting_.load() &&
+         queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_, transport_).bytes;
 }
 
 // A torch.distributed group cannot know the other groups of the program, so it reserves nothing.
@@ -212,7 +216,7 @@ WakeReason ProcessSet::WorkUntilDone(const Handle& handle, TimePoint deadline) {
     }
     bell().EndPolling();
     if (handle.done()) break;
-    const TimePoint tick = loop_.next_tick();
+    const TimePoint tick = loop_.next_step();
     reason = bell().SleepUnless(can_proceed, Sleep::kWaiting, std::min(deadline, tick));
     if (reason == WakeReason::kInterrupted) break;
     if (Now() >= tick) Work(waiter);
@@ -241,7 +245,7 @@ void ProcessSet::WakeBackgroundThread() {
   const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
   // With NCCL, a peer that leaves waits until this rank has read its message.
   if (!is_pending && transport_ == nullptr && !bulk_.device().has_active_nccl()) return;
-  const bool has_work = HasWork() || loop_.next_tick() < background_wakes_at_.load() ||
+  const bool has_work = HasWork() || loop_.next_step() < background_wakes_at_.load() ||
                         (is_pending && bell().sleepers(Sleep::kIdle) != 0);
   // A thread that polls for an urgent operation does not run the bulk lane.
   if (NeedsBulkRunner() || (has_work && !bell().is_polled())) bell().Wake();
@@ -308,13 +312,13 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
     if (stop.stop_requested() || NeedsBulkRunner() || NeedsDeviceWatch()) return true;
     if (depth == Sleep::kIdle && p2p_.is_pending()) return true;
     return !bell().is_polled() &&
-           ((HasWork() && !progressing_.load()) || loop_.next_tick() < background_wakes_at_.load());
+           ((HasWork() && !progressing_.load()) || loop_.next_step() < background_wakes_at_.load());
   };
   const auto should_stop = [&] { return bulk_.waiters().load() != 0; };
   bool runs = false;
   while (!stop.stop_requested()) {
     // Leave the work to a waiting thread if one is polling.
-    const TimePoint tick = loop_.next_tick();
+    const TimePoint tick = loop_.next_step();
     const bool has_collected = runs && transport_ != nullptr;  // during the last batch
     if (!bell().is_polled() && queue_.has_fresh() && !has_collected && !NeedsBulkRunner())
       CollectSubmissions(stop);
@@ -341,13 +345,17 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
 // Sleeps for the batching delay. Submissions do not wake this thread meanwhile, because a wakeup
 // for each gradient would take CPU time from the backward pass.
 void ProcessSet::CollectSubmissions(const std::stop_token& stop) {
+  if (loop_.AwaitsMoreSubmissions()) return;
   const BatchingDelay delay = BatchingDelayFor(has_spare_cores_, transport_);
+  // Gradients that have waited for more need no further delay, so all ranks end a batch alike.
+  const bool has_waited = transport_ != nullptr && queue_.fresh_expects_more();
+  const TimePoint began = has_waited ? queue_.fresh_since() : Now();
   const auto should_stop = [&] {
     return stop.stop_requested() || bell().is_polled() || board_->aborted() || flushed_.load() ||
            queue_.fresh_bytes() >= delay.bytes;
   };
   collecting_.store(true);
-  bell().SleepUnless(should_stop, Sleep::kIdle, Now() + delay.time);
+  bell().SleepUnless(should_stop, Sleep::kIdle, began + delay.time);
   collecting_.store(false);
   flushed_.store(false);
 }

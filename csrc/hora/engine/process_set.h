@@ -172,6 +172,7 @@ class ProcessSet {
 
   void StartOnce();
   void AddLaunchNeeds(TensorEntry& entry);
+  bool WillSeeSubmissions() const;
   bool HasWork() const;  // true if TryProgress has work to do
   bool NeedsBulkRunner() const;
   bool IsBusy() const;

@@ -19,6 +19,9 @@ namespace {
 
 // Peers must not take a deferred submission for a stall.
 constexpr Duration kMaxDeferral = std::chrono::milliseconds(200);
+// A batch costs about 0.5 ms of CPU time, and a link of 1 Gbit/s carries this size in 2 ms.
+constexpr std::size_t kMinBatchBytes = 256u << 10;
+constexpr Duration kMaxWaitForMore = std::chrono::milliseconds(50);
 // A link that has room again may wake no thread.
 constexpr Duration kFlushPollInterval = std::chrono::milliseconds(10);
 constexpr Duration kAbortGracePeriod = std::chrono::milliseconds(200);
@@ -73,8 +76,9 @@ Tuning ProgressLoop::tuning() const {
 
 // Needs no lock, because ControlPlane::NeedsAttention is thread-safe.
 bool ProgressLoop::HasWork() const HORA_NO_THREAD_SAFETY_ANALYSIS {
-  return (shared_.queue.has_fresh() && !DefersSubmissions()) || control_.NeedsAttention() ||
-         shared_.p2p.NeedsAttention() || board_->aborted() || call_path_->NeedsAttention();
+  return (shared_.queue.has_fresh() && !DefersSubmissions() && !AwaitsMoreSubmissions()) ||
+         control_.NeedsAttention() || shared_.p2p.NeedsAttention() || board_->aborted() ||
+         call_path_->NeedsAttention();
 }
 
 // While the bulk lane sends batches between hosts, new bulk operations accumulate. They are
@@ -91,6 +95,21 @@ bool ProgressLoop::DefersSubmissions() const {
   return !is_needed && Now() < last_progress_.load(std::memory_order_relaxed) + kMaxDeferral;
 }
 
+// Small gradients accumulate even if the link is idle. A control message does not end this wait:
+// the ranks would answer each other's messages with ever smaller batches.
+bool ProgressLoop::AwaitsMoreSubmissions() const {
+  const TensorQueue& queue = shared_.queue;
+  return has_transport_ && queue.has_fresh() && queue.fresh_expects_more() &&
+         !queue.has_fresh_urgent() && queue.fresh_bytes() < kMinBatchBytes &&
+         shared_.bulk.waiters().load() == 0 && !is_deferral_ended_.load() &&
+         Now() < queue.fresh_since() + kMaxWaitForMore;
+}
+
+TimePoint ProgressLoop::next_step() const {
+  if (!AwaitsMoreSubmissions()) return next_tick();
+  return std::min(next_tick(), shared_.queue.fresh_since() + kMaxWaitForMore);
+}
+
 // docs/architecture.md describes these steps.
 Status ProgressLoop::Step(const Waiter* waiter) {
   if (board_->aborted()) {
@@ -98,8 +117,10 @@ Status ProgressLoop::Step(const Waiter* waiter) {
     return board_->abort_status();
   }
   if (Status status = shared_.p2p.Progress(); !status.ok()) return status;
-  if (is_deferral_ended_.load()) is_deferral_ended_.store(false);
-  shared_.queue.Drain(fresh_);
+  if (!AwaitsMoreSubmissions()) {
+    if (is_deferral_ended_.load()) is_deferral_ended_.store(false);
+    shared_.queue.Drain(fresh_);
+  }
   if (auto agreed = TryFastAgreement(waiter)) return ExecuteLanes({&*agreed, 1});
   const TimePoint now = Now();
   last_progress_.store(now, std::memory_order_relaxed);

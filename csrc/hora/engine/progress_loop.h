@@ -64,13 +64,16 @@ class ProgressLoop {
   void SendShutdown(Duration timeout) HORA_REQUIRES(mutex_);
 
   bool HasWork() const;  // true if Step has work to do
+  // Between hosts, fresh submissions wait for further ones while one of these returns true.
   bool DefersSubmissions() const;
+  bool AwaitsMoreSubmissions() const;
   void EndDeferral() { is_deferral_ended_.store(true); }  // until Step has taken the submissions
   bool IsDirect(const TensorEntry& entry) const { return call_path_->Executes(entry); }
   bool is_backed_up() const { return backed_up_.load(); }
   // Returns true once another rank has left, and the lanes have received the last agreement.
   bool has_peer_left() const { return has_peer_left_.load(); }
   TimePoint next_tick() const { return next_tick_.load(); }  // Step must be called by then
+  TimePoint next_step() const;  // next_tick(), or the earlier end of AwaitsMoreSubmissions
   void CancelTick() { next_tick_.store(TimePoint::max()); }
 
   // ProcessSet describes these three methods.
@@ -136,7 +139,7 @@ class ProgressLoop {
   std::atomic<bool> is_deferral_ended_{false};
   std::atomic<bool> backed_up_{false};  // the control plane has unsent data
   std::atomic<TimePoint> next_tick_{TimePoint::max()};
-  std::atomic<TimePoint> last_progress_{};  // when Step last drained the queue
+  std::atomic<TimePoint> last_progress_{};  // when Step last negotiated
 };
 
 }  // namespace hora

@@ -82,6 +82,11 @@ class Handle : public std::enable_shared_from_this<Handle> {
   bool is_bulk() const { return is_bulk_; }
   void set_bulk(bool is_bulk) { is_bulk_ = is_bulk; }
 
+  // A hint that further operations follow soon, and that the submitter flushes or waits after the
+  // last one, as in a backward pass. Set before submission.
+  bool expects_more() const { return expects_more_; }
+  void set_expects_more(bool expects_more) { expects_more_ = expects_more; }
+
   // Whether the name comes from a NameRing. Set before submission.
   bool has_generated_name() const { return has_generated_name_; }
   void set_has_generated_name(bool is_generated) { has_generated_name_ = is_generated; }
@@ -101,6 +106,7 @@ class Handle : public std::enable_shared_from_this<Handle> {
   std::shared_ptr<void> reservation_;
   mutable OperationTimes times_;
   bool is_bulk_ = false;
+  bool expects_more_ = false;
   bool has_generated_name_ = false;
   std::atomic<bool> done_{false};
 };

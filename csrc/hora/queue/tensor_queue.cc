@@ -117,6 +117,11 @@ bool TensorQueue::TryInsert(TensorEntry& entry) {
   fresh_.push_back(pending);
   fresh_bytes_.store(fresh_bytes_.load(kRelaxed) + pending->input_bytes(), kRelaxed);
   if (!pending->handle->is_bulk()) has_fresh_urgent_.store(true, kRelaxed);
+  if (!pending->handle->expects_more()) {
+    fresh_expects_more_.store(false, kRelaxed);
+  } else if (fresh_.size() == 1) {
+    fresh_since_.store(Now(), kRelaxed);
+  }
   fresh_count_.store(fresh_.size());
   return true;
 }
@@ -171,10 +176,15 @@ void TensorQueue::TakeFresh(std::vector<TensorEntry*>& fresh) {
     fresh.swap(fresh_);
   } else {
     fresh.insert(fresh.end(), fresh_.begin(), fresh_.end());
-    fresh_.clear();
   }
+  ResetFresh();
+}
+
+void TensorQueue::ResetFresh() {
+  fresh_.clear();
   fresh_bytes_.store(0, kRelaxed);
   has_fresh_urgent_.store(false, kRelaxed);
+  fresh_expects_more_.store(true, kRelaxed);
   fresh_count_.store(0);
 }
 
@@ -260,10 +270,7 @@ std::vector<std::shared_ptr<Handle>> TensorQueue::Close(Status status) {
   entries_.clear();
   memory_users_.clear();
   deferred_.clear();
-  fresh_.clear();
-  fresh_bytes_.store(0, kRelaxed);
-  has_fresh_urgent_.store(false, kRelaxed);
-  fresh_count_.store(0);
+  ResetFresh();
   pending_count_.store(0);
   early_count_.store(0);
   return open;

@@ -85,6 +85,10 @@ class TensorQueue {
   std::size_t fresh_bytes() const { return fresh_bytes_.load(); }  // input bytes not yet drained
   // Returns whether an entry that is not yet drained is not expected on the bulk lane.
   bool has_fresh_urgent() const { return has_fresh_urgent_.load(); }
+  // Returns whether all entries that are not yet drained have Handle::expects_more.
+  bool fresh_expects_more() const { return fresh_expects_more_.load(); }
+  // Returns when the first of them arrived. Valid only if there is one, and all have that hint.
+  TimePoint fresh_since() const { return fresh_since_.load(); }
   std::size_t pending() const { return pending_count_.load(); }
   std::size_t unconfirmed() const { return early_count_.load(); }  // pending, but completed early
   std::vector<PendingOperation> Pending() const;                   // in order of submission
@@ -98,6 +102,7 @@ class TensorQueue {
   bool TryInsert(TensorEntry& entry) HORA_REQUIRES(mutex_);
   bool TryDeferByName(TensorEntry& entry) HORA_REQUIRES(mutex_);
   void InsertSuccessorOf(const TensorEntry& removed) HORA_REQUIRES(mutex_);
+  void ResetFresh() HORA_REQUIRES(mutex_);
   void InsertDeferred() HORA_REQUIRES(mutex_);
   void ReleaseMemory(const TensorEntry& entry) HORA_REQUIRES(mutex_);
   std::shared_ptr<Handle> RemoveLocked(TensorEntry* entry) HORA_REQUIRES(mutex_);
@@ -115,10 +120,12 @@ class TensorQueue {
   TimePoint newest_ HORA_GUARDED_BY(mutex_) = {};  // last submission time; strictly increasing
   Status closed_ HORA_GUARDED_BY(mutex_);
 
-  // Written under mutex_. fresh_count_ is written last and publishes the three fields below it.
+  // Written under mutex_. fresh_count_ is written last and publishes the fields below it.
   std::atomic<std::size_t> fresh_count_{0};
   std::atomic<std::size_t> fresh_bytes_{0};
   std::atomic<bool> has_fresh_urgent_{false};
+  std::atomic<bool> fresh_expects_more_{true};
+  std::atomic<TimePoint> fresh_since_{};
   std::atomic<std::size_t> pending_count_{0};
   std::atomic<std::size_t> early_count_{0};
   std::atomic<std::uint64_t> last_named_call_{0};

@@ -248,6 +248,28 @@ TEST(TensorQueue, FreshBytesCountEveryTensorOfAGroup) {
   EXPECT_EQ(queue.fresh_bytes(), 4u * 3 + 8u * 2);
 }
 
+TEST(TensorQueue, ExpectsMoreOnlyIfAllFreshEntriesDo) {
+  TensorQueue queue;
+  const auto push = [&](const std::string& name, bool expects_more) {
+    TensorEntry entry = Entry(name);
+    entry.handle->set_expects_more(expects_more);
+    EXPECT_OK(queue.Push(std::move(entry)));
+    return queue.fresh_expects_more();
+  };
+  EXPECT_TRUE(push("a", true));
+  const TimePoint first = queue.fresh_since();
+  EXPECT_TRUE(push("b", true));
+  EXPECT_EQ(queue.fresh_since(), first);
+  EXPECT_FALSE(push("c", false));
+  EXPECT_FALSE(push("d", true));
+
+  std::vector<TensorEntry*> fresh;
+  queue.Drain(fresh);
+  const TimePoint drained = Now();
+  EXPECT_TRUE(push("e", true));
+  EXPECT_GE(queue.fresh_since(), drained);
+}
+
 TEST(TensorQueue, CloseReturnsPendingHandlesAndRejectsPushes) {
   TensorQueue queue;
   ASSERT_OK(queue.Push(Entry("x")));

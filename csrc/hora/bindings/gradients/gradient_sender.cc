@@ -288,10 +288,11 @@ bool GradientSender::Submit(const std::string& key, std::span<const std::size_t>
   }
   entry.write_input =
       slots_[indices.front()].copy.Defer(records_->parameter(indices.front()), queries_);
-  const Result<Submission> submission = SubmitOperation(*set_, std::move(entry),
-                                                        {.options = options_,
-                                                         .operand = flights.front().operand,
-                                                         .will_wait = overlap == Overlap::kNone});
+  const SubmitArgs args{.options = options_,
+                        .operand = flights.front().operand,
+                        .will_wait = overlap == Overlap::kNone,
+                        .expects_more = overlap != Overlap::kNone && !is_bucket};
+  const Result<Submission> submission = SubmitOperation(*set_, std::move(entry), args);
   if (!submission && !is_weighted_) return false;  // Python submits again, and raises the error
   for (std::size_t i = 0; i < indices.size(); ++i) {
     Slot& slot = slots_[indices[i]];

@@ -78,6 +78,7 @@ Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const S
   }
   submission.handle = std::make_shared<Handle>(request.name);
   submission.handle->set_has_generated_name(auto_name.has_value());
+  submission.handle->set_expects_more(args.expects_more);
   submission.handle->times().is_speculative = !args.will_wait && SpeculativeScope::is_active();
   entry.handle = submission.handle;
   if (entry.call.number != 0) {

@@ -24,6 +24,7 @@ struct SubmitArgs {
   pybind11::handle operand;
   bool has_input = true;           // if false, the output defines dtype, device and shape
   bool will_wait = false;          // see ProcessSet::Submit
+  bool expects_more = false;       // see Handle::expects_more
   std::string_view auto_name_tag;  // if not empty, a string literal; see NameRing
   std::optional<ProfilerRange>* range = nullptr;  // if not null, opened while the profiler records
 };

@@ -62,6 +62,13 @@ def test_gradients_are_sent_during_the_pass(four):
     assert four.call(on_rank.submitted_before_last_layer) == [4] * 4
 
 
+@pytest.mark.parametrize("library", ["wrap_optimizer", "DistributedOptimizer"])
+def test_small_gradients_share_batches(four, library):
+    """Each rank ends a batch at most every 50 ms, and after its pass. The votes need two more."""
+    for batches, seconds in four.call(on_rank.batches_of_small_gradients, library):
+        assert batches <= 4 * (seconds // 0.05 + 1) + 2
+
+
 @pytest.mark.cpu_bound
 @pytest.mark.timeout(60 + COUNT)
 def test_random_loops_on_two_hosts_equal_one_process(network):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import re
+import time
 from pathlib import Path
 
 import hora.torch as hvd
@@ -77,6 +78,25 @@ def submitted_before_last_layer():
     model[1:](hidden).sum().backward()
     optimizer.step()
     return counts[1] - counts[0]
+
+
+def batches_of_small_gradients(library):
+    """Returns the batches of a step with 200 small gradients, and its duration in seconds."""
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(100)))
+    for layer in model:
+        layer.weight.register_hook(lambda _: time.sleep(0.001))  # stands for the computation
+    optimizer = torch.optim.SGD(model.parameters())
+    if library == "wrap_optimizer":
+        optimizer = hvd.wrap_optimizer(optimizer, model)
+    else:
+        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    for _ in range(2):
+        before, start = hvd.metrics()["batches"], time.monotonic()
+        hvd.barrier()  # the duration includes the passes of all ranks
+        optimizer.zero_grad()
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+    return hvd.metrics()["batches"] - before, time.monotonic() - start
 
 
 def peak_growth_mib(library, layers):
