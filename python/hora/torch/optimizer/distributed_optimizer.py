@@ -104,7 +104,9 @@ class DistributedOptimizer(WrappedOptimizer):
             A dict maps regular expressions to a codec or None; the first one found in a parameter's
             name applies. "auto" measures in the first step whether a codec saves time across hosts.
         backward_passes_per_step: Number of backward passes whose gradients are accumulated locally
-            (summed, not averaged) before they are sent. On CPUs, it affects only the overlap.
+            (summed, not averaged) before they are sent. With ``wrap_optimizer``, ``.grad`` is thus
+            local after all but the last of these passes, and must not be clipped before it. With
+            ``DistributedOptimizer`` on CPUs, the number affects only the overlap.
         op: Average (default), Sum, Min, Max or Product. Adasum combines the ranks' parameter
             updates instead of their gradients, so each rank has its own optimizer state.
         gradient_predivide_factor: With Average, gradients are divided by this factor before the sum
@@ -121,12 +123,13 @@ class DistributedOptimizer(WrappedOptimizer):
         step_in_backward: Update buckets of parameters during the backward pass and free their
             gradients. ``GradScaler``, closures, groups, Adasum and clipping are rejected. An
             exception in the backward pass leaves the parameters partly updated.
-        overlap: True reduces gradients on a background thread during the backward pass; False
-            reduces them in ``step`` or ``synchronize``. The default is True between hosts and for
-            CUDA parameters. On CPUs, overlap needs a copy of the gradients, and never changes a
-            result. With overlap, CUDA gradients and bucket views are reduced in place, so the
-            script must call ``synchronize()`` before it accesses them. Bucket views therefore
-            overlap only with True. May differ between ranks.
+        overlap: True reduces gradients on a background thread during the backward pass. The default
+            is True between hosts and for CUDA parameters. It may differ between ranks. With
+            ``wrap_optimizer``, False reduces them at the end of the pass, and a script sees no
+            other difference. With ``DistributedOptimizer``, False reduces them in ``step`` or
+            ``synchronize``. That class overlaps on CPUs with a copy of the gradients, which never
+            changes a result. It reduces CUDA gradients and bucket views in place, so the script
+            must call ``synchronize()`` before it accesses them; views overlap only with True.
         algorithm: The ``Strategy`` that synchronizes the ranks, such as ``ShardedUpdate()``,
             ``LocalSGD(...)`` or a user-defined one. The default is ``AllReduce()``.
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
@@ -638,9 +641,11 @@ class DistributedOptimizer(WrappedOptimizer):
     def set_weight(self, weight: float) -> None:
         """Sets this rank's weight wᵢ in the average Σ wᵢgᵢ / Σ wᵢ, until the next call.
 
-        Call it on every rank, before the last backward pass of a step. A later call costs the
-        overlap on CPUs, and raises ``UsageError`` on GPUs. If a weight is negative or not finite,
-        or all weights are 0, ``step()`` raises ``UsageError`` on all ranks.
+        Call it on every rank. With ``wrap_optimizer``, call it before the first backward pass of a
+        step; after the pass that has averaged the gradients, a new weight makes ``step()`` raise
+        ``UsageError``. With ``DistributedOptimizer``, call it before the last pass; a later call
+        costs the overlap on CPUs, and raises ``UsageError`` on GPUs. If a weight is negative or not
+        finite, or all weights are 0, the reduction raises ``UsageError`` on all ranks.
 
         The weight replaces those of ``wrap_loader``, except that a rank which only repeats a sample
         keeps the weight 0.
