@@ -878,6 +878,9 @@ class GradientSender:
     def set_factor(self, factor: float | None) -> None: ...  # multiplies weighted gradients
     def multiplied(self, indices: Sequence[int] | None) -> list[Any]:
         """Returns aliases of those of these gradients, or of all, that it has multiplied."""
+    def set_holding(self, is_holding: bool) -> None:
+        """Makes the hooks hold small CPU gradients back until a reset. False submits them."""
+    def send_held(self) -> None: ...  # submits them like ``send_remaining``
     def sent(self) -> list[int]: ...
     def set_route(self, index: int, key: str, is_direct: bool, overlap: Overlap) -> None: ...
     def send_remaining(self) -> bool:

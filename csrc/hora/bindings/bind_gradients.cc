@@ -63,6 +63,8 @@ void BindSender(py::module_& module) {
       .def(py::init(make), py::arg("records"), py::arg("options"))
       .def("set_weighted", &GradientSender::SetWeighted)
       .def("set_factor", &GradientSender::SetFactor)
+      .def("set_holding", &GradientSender::SetHolding)
+      .def("send_held", &GradientSender::SendHeld)
       .def("sent", &GradientSender::Sent)
       .def("multiplied", &GradientSender::Multiplied)
       .def("set_buckets", &GradientSender::SetBuckets)

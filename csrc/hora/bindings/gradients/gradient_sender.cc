@@ -15,6 +15,10 @@ namespace {
 
 namespace py = pybind11;
 
+// A link of 1 Gbit/s carries this size in 2 ms. Between two hooks, autograd evicts the code of a
+// submission from the caches, so submitting many gradients at once is several times cheaper.
+constexpr std::size_t kMaxHeldBytes = 256u << 10;
+
 py::object ExceptionOf(const Status& status) {
   try {
     Raise(status);
@@ -70,6 +74,12 @@ void GradientSender::SetBuckets(std::vector<std::pair<std::string, Indices>> buc
 bool GradientSender::SendFromHook(std::size_t index) {
   Slot& slot = slots_.at(index);
   slot.has_hook_run = true;
+  if (MayHold(slot) && FindSet()) {
+    held_.push_back(index);
+    held_bytes_ += *slot.cpu_bytes;
+    if (held_bytes_ >= kMaxHeldBytes) SubmitHeld(slot.overlap);
+    return true;
+  }
   if (slot.overlap == Overlap::kInPlace) hook_streams_.Add(GradientOf(records_->parameter(index)));
   // Flush needs the set even if the caller submits all gradients.
   const bool has_set = FindSet();
@@ -79,6 +89,11 @@ bool GradientSender::SendFromHook(std::size_t index) {
   if (!has_set || slot.overlap != Overlap::kInPlace) return false;
   JoinHookStreams(slot.overlap);
   return Submit(bucket.key, bucket.members, slot.overlap);
+}
+
+void GradientSender::SetHolding(bool is_holding) {
+  is_holding_ = is_holding;
+  if (!is_holding) SubmitHeld(Overlap::kInPlace);
 }
 
 bool GradientSender::SendRemaining() {
@@ -225,6 +240,9 @@ void GradientSender::Discard(const Indices& indices) {
 
 void GradientSender::Reset() {
   hook_streams_.Clear();
+  is_holding_ = false;
+  held_.clear();
+  held_bytes_ = 0;
   for (Bucket& bucket : buckets_) bucket.ready = 0;
   for (Slot& slot : slots_) {
     slot.has_hook_run = false;
@@ -239,6 +257,19 @@ void GradientSender::Reset() {
 bool GradientSender::FindSet() {
   if (set_ == nullptr) set_ = SetOrNull(options_.process_set);
   return set_ != nullptr;
+}
+
+bool GradientSender::MayHold(const Slot& slot) const {
+  const bool has_factor = !is_weighted_ || factor_;
+  return is_holding_ && has_factor && slot.cpu_bytes && slot.is_direct && !slot.bucket;
+}
+
+// The caller finds a gradient that cannot be submitted here among the remaining ones.
+void GradientSender::SubmitHeld(Overlap overlap) {
+  held_bytes_ = 0;
+  for (const std::size_t index : std::exchange(held_, {})) {
+    if (!Submit(slots_[index].key, {&index, 1}, overlap)) slots_[index].cpu_bytes.reset();
+  }
 }
 
 bool GradientSender::IsComplete(Bucket& bucket) const {
@@ -302,6 +333,7 @@ bool GradientSender::Submit(const std::string& key, std::span<const std::size_t>
     } else {
       flights[i].rejection = submission.error();
     }
+    if (!is_bucket) slot.cpu_bytes = memories[i].nbytes();
     slot.set = set_;
     slot.flight = std::move(flights[i]);
     slot.state = State::kInFlight;

@@ -60,6 +60,11 @@ class GradientSender {
   // Submits a gradient from its hook, or the bucket whose last member it is. Returns
   // false if the caller must handle that gradient or bucket.
   bool SendFromHook(std::size_t index);
+  // Until Reset, SendFromHook holds small CPU gradients back, and submits them together once they
+  // are worth a batch. False submits those that it holds.
+  void SetHolding(bool is_holding);
+  // Submits the gradients that are held back, like SendRemaining.
+  void SendHeld() { SubmitHeld(Overlap::kNone); }
   // Submits the remaining CPU gradients of trainable parameters, in place. The next waiting
   // thread does the work. Returns false if the caller must handle some of them.
   bool SendRemaining();
@@ -104,7 +109,8 @@ class GradientSender {
     bool is_direct = false;
     Overlap overlap = Overlap::kNone;
     std::optional<std::size_t> bucket;
-    bool has_hook_run = false;  // since Reset
+    std::optional<std::size_t> cpu_bytes;  // of the last gradient that this class has submitted
+    bool has_hook_run = false;             // since Reset
     State state = State::kUnsent;
     Flight flight;                      // set in kInFlight
     std::optional<BoundHandle> handle;  // set in kInFlight if this class has submitted the operand
@@ -123,6 +129,8 @@ class GradientSender {
   };
 
   bool FindSet();
+  bool MayHold(const Slot& slot) const;
+  void SubmitHeld(Overlap overlap);
   bool IsComplete(Bucket& bucket) const;
   bool Submit(const std::string& key, std::span<const std::size_t> indices, Overlap overlap);
   std::vector<Flight> Prepare(std::span<const std::size_t> indices, Overlap overlap);
@@ -136,6 +144,9 @@ class GradientSender {
   const GradientQueries queries_;
   std::deque<Slot> slots_;  // Python code may append while a method holds a reference
   std::vector<Bucket> buckets_;
+  bool is_holding_ = false;
+  Indices held_;
+  std::size_t held_bytes_ = 0;
   bool is_weighted_ = false;
   std::optional<double> factor_;
   HookStreams hook_streams_;

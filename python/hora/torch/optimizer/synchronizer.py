@@ -81,10 +81,9 @@ class Synchronizer:
             return None
         return reducer.propose(place, is_synchronized=self.is_skipped)
 
-    def send_with_vote(self, own: Vote) -> None:
-        """Submits the gradients that need not wait for the result of this rank's vote."""
-        if not self._may_defer:
-            self.reducer.send_with_vote(own)
+    def send_with_vote(self, own: Vote, *, is_certain: bool) -> None:
+        """Submits gradients early. ``is_certain`` means that ``reduce_once`` will follow."""
+        self.reducer.send_with_vote(own, may_submit=is_certain and not self._may_defer)
 
     def reduce_once(self, place: Place, for_step: bool, combined: Vote | None = None) -> bool:
         """Takes part in one vote, and returns whether a reduction has followed it. Collective.

@@ -7,6 +7,7 @@ import gc
 import pytest
 import torch
 from support.training import steady_steps
+from torch.utils.checkpoint import checkpoint
 
 # The number of votes in a step of each loop.
 VOTES = {
@@ -113,3 +114,33 @@ def test_step_after_one_that_the_scaler_has_skipped_compares_the_gradients(hvd):
     parameter.grad.fill_(1 + hvd.rank())
     optimizer.step()
     assert parameter.tolist() == pytest.approx([-(hvd.size() + 1) / 2] * 2)
+
+
+def submitted_during_pass(hvd, width, is_checkpointed=False):
+    """Returns how many operations the hooks of the last five of six layers start in each step."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(width, width, bias=False) for _ in range(6)))
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model, overlap=True)
+    counts = []
+    for _ in range(3):
+        hidden = model[0](torch.ones(width))
+        before = hvd.metrics()["submitted"]
+        hidden.register_hook(lambda _, n=before: counts.append(hvd.metrics()["submitted"] - n))
+        hidden = checkpoint(torch.sin, hidden, use_reentrant=True) if is_checkpointed else hidden
+        model[1:](hidden).sum().backward()
+        optimizer.step()
+    return counts
+
+
+@pytest.mark.parametrize(("width", "expected"), [(4, 0), (192, 4), (256, 5)])
+def test_hooks_send_gradients_once_they_have_256_kib(hvd, width, expected):
+    assert submitted_during_pass(hvd, width) == [5, expected, expected]
+
+
+def test_nested_pass_finds_all_earlier_gradients_in_flight(hvd):
+    assert submitted_during_pass(hvd, 4, is_checkpointed=True) == [5, 5, 5]
+
+
+@pytest.mark.parametrize("loop", VOTES)
+def test_overlap_does_not_change_a_bit(hvd, loop):
+    models = [steady_steps.warmed_up(loop, 2, overlap).model for overlap in (False, True)]
+    torch.testing.assert_close(*(each.state_dict() for each in models), rtol=0, atol=0)

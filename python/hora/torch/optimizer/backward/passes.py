@@ -153,9 +153,9 @@ class BackwardPasses:
             self._reduces = is_last and not self.is_local and runtime.is_initialized()
             if (call := self._find_call()) is not None:
                 call.reached.append(self)
+                self.reducer.open_pass(reduces=self._reduces)
                 if call.has_nested:
                     self.on_nested_pass()
-                self.reducer.open_pass(reduces=self._reduces)
                 return
         # The script has called the engine directly. Nothing reports an exception of such a pass, so
         # it stays closed and sends nothing from its hooks.
@@ -164,6 +164,7 @@ class BackwardPasses:
     def on_nested_pass(self) -> None:
         """Prepares for gradients that accumulate a second time."""
         if self._reduces:
+            self.reducer.stop_holding()  # the rounding must not depend on a gradient's size
             self.extra.protect_in_flight(self.reducer)
 
     def after_pass(self) -> bool:

@@ -153,8 +153,8 @@ class _Rounds:
             set_id = caller.synchronizer.set_id
             options = Options(ALLREDUCE, process_set=set_id, priority=GRADIENT_PRIORITY)
             operation = _core.Vote(_NAME, _encode(flags, numbers, loss_scale, own), options)
-            if own is not None and len(self.members) == 1:  # the round can select no other
-                first.synchronizer.send_with_vote(own)
+            if own is not None:
+                first.synchronizer.send_with_vote(own, is_certain=len(self.members) == 1)
             return _Result(flags, *_decode(operation.wait()))
 
     def _flags(self, proposed: list[Member], place: Place | None) -> int:

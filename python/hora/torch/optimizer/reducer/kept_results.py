@@ -156,5 +156,5 @@ def _begins_nonzero(gradient: torch.Tensor | None) -> bool:
         return False
     if gradient.layout is not torch.strided:
         return False
-    first_row = gradient[(0,) * (gradient.dim() - 1)].reshape(-1)
-    return bool(first_row[:_SAMPLE_NUMEL].any())
+    length, stride = (gradient.size(-1), gradient.stride(-1)) if gradient.dim() else (1, 1)
+    return any(gradient.as_strided((min(length, _SAMPLE_NUMEL),), (stride,)).tolist())

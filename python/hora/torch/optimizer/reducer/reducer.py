@@ -518,12 +518,13 @@ class GradientReducer:
             return self._vote_on_local_gradients(place)
         return self._voter.on_reduced_gradients(place, reads_all=False)
 
-    def send_with_vote(self, own: Vote) -> None:
-        """Submits the plain gradients that are due, if that is safe before the vote has ended."""
+    def send_with_vote(self, own: Vote, may_submit: bool) -> None:
+        """Submits what the hooks have held back or, if it ``may_submit``, all plain gradients."""
         tracked = self._tracked
         # A reduction in place cannot be repeated, so it must not include another rank's copy.
         is_safe = tracked.are_direct and not (tracked.without_view or self._vote.may_send_copies)
-        if own.is_due and is_safe:
+        tracked.sender.send_held()
+        if own.is_due and may_submit and is_safe:
             tracked.sender.send_remaining()
 
     def agree(
@@ -544,8 +545,7 @@ class GradientReducer:
         try:
             if combined is None:
                 own = self.propose(place, is_synchronized=is_synchronized)
-                meanwhile = partial(self.send_with_vote, own) if may_submit else None
-                combined = self._voter.exchange(own, meanwhile)
+                combined = self._voter.exchange(own, partial(self.send_with_vote, own, may_submit))
             self._vote = combined
             decision, disputed = self._decide(place, is_due=self._step.is_due(is_synchronized))
         except HoraError:
@@ -812,6 +812,11 @@ class GradientReducer:
     def open_pass(self, *, reduces: bool) -> None:
         """Lets the hooks work without Python. Unless the pass ``reduces``, they send nothing."""
         self._tracked.collector.open_pass(may_send=reduces and not self._tracked.is_shared)
+        self._tracked.sender.set_holding(True)
+
+    def stop_holding(self) -> None:
+        """Makes the hooks of the open pass send each gradient at once, however small it is."""
+        self._tracked.sender.set_holding(False)
 
     def close_pass(self) -> list[int]:
         """Returns the indices of the gradients that the pass has accumulated."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum, auto
-from functools import lru_cache
+from functools import cache
 from itertools import compress
 from struct import Struct
 from typing import NamedTuple
@@ -73,24 +73,31 @@ class Vote(NamedTuple):
         return self.is_kept and self.may_be_discarded
 
 
-_FLAGS = [name for name, default in Vote()._asdict().items() if default is False]
-_FLAG_BITS = {name: 1 << position for position, name in enumerate(_FLAGS, len(Place))}
+# The flags are the fields between the place and the checksum.
+_FLAG_BITS = range(len(Place), len(Place) + len(Vote._fields) - 3)
 
 
-@lru_cache(maxsize=16)  # most steps repeat the same vote
 def encode(vote: Vote) -> bytes:
     """Returns bytes whose bitwise OR over the ranks encodes the combined vote."""
-    flags = sum(bit for name, bit in _FLAG_BITS.items() if getattr(vote, name))
-    return _FORMAT.pack(flags | (1 << vote.place), vote.checksum_ones, vote.checksum_zeros)
+    return _FORMAT.pack(_bits_of(vote[:-2]), vote.checksum_ones, vote.checksum_zeros)
 
 
-@lru_cache(maxsize=16)
 def decode(data: bytes) -> Vote:
     """Inverts ``encode``."""
     bits, ones, zeros = _FORMAT.unpack(data)
+    return Vote._make((*_fields_of(bits), ones, zeros))
+
+
+@cache  # most steps repeat the same place and flags
+def _bits_of(fields: tuple[int, ...]) -> int:
+    place, *flags = fields
+    return (1 << place) | sum(flag << bit for bit, flag in zip(_FLAG_BITS, flags, strict=True))
+
+
+@cache
+def _fields_of(bits: int) -> tuple[int, ...]:
     place = next(place for place in Place if bits & (1 << place))
-    flags = {name: bool(bits & bit) for name, bit in _FLAG_BITS.items()}
-    return Vote(place, checksum_ones=ones, checksum_zeros=zeros, **flags)
+    return place, *(bool(bits & (1 << bit)) for bit in _FLAG_BITS)
 
 
 class Decision(IntEnum):
