@@ -19,8 +19,6 @@ namespace {
 
 // Peers must not take a deferred submission for a stall.
 constexpr Duration kMaxDeferral = std::chrono::milliseconds(200);
-// A batch costs about 0.5 ms of CPU time, and a link of 1 Gbit/s carries this size in 2 ms.
-constexpr std::size_t kMinBatchBytes = 256u << 10;
 constexpr Duration kMaxWaitForMore = std::chrono::milliseconds(50);
 // A link that has room again may wake no thread.
 constexpr Duration kFlushPollInterval = std::chrono::milliseconds(10);

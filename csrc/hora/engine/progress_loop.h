@@ -30,6 +30,9 @@ namespace hora {
 
 // Between hosts, a batch of this size is worth its negotiation and the steps that start and end it.
 inline constexpr std::size_t kNetworkBatchBytes = 1u << 20;
+// Small gradients accumulate to this size even if the link is idle. A batch costs about 0.5 ms of
+// CPU time, and a link of 1 Gbit/s carries this size in 2 ms.
+inline constexpr std::size_t kMinBatchBytes = 256u << 10;
 
 // Owns the control plane, the negotiator, the call path, the urgent lane and their mutex, the
 // *progress lock*. Has no thread: ProcessSet decides which thread takes the lock and calls Step.

@@ -9,15 +9,12 @@
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/torch_callbacks.h"
+#include "hora/engine/progress_loop.h"
 
 namespace hora::bindings {
 namespace {
 
 namespace py = pybind11;
-
-// A link of 1 Gbit/s carries this size in 2 ms. Between two hooks, autograd evicts the code of a
-// submission from the caches, so submitting many gradients at once is several times cheaper.
-constexpr std::size_t kMaxHeldBytes = 256u << 10;
 
 py::object ExceptionOf(const Status& status) {
   try {
@@ -77,7 +74,7 @@ bool GradientSender::SendFromHook(std::size_t index) {
   if (MayHold(slot) && FindSet()) {
     held_.push_back(index);
     held_bytes_ += *slot.cpu_bytes;
-    if (held_bytes_ >= kMaxHeldBytes) SubmitHeld(slot.overlap);
+    if (held_bytes_ >= kMinBatchBytes) SubmitHeld(slot.overlap);
     return true;
   }
   if (slot.overlap == Overlap::kInPlace) hook_streams_.Add(GradientOf(records_->parameter(index)));

@@ -61,7 +61,8 @@ class GradientSender {
   // false if the caller must handle that gradient or bucket.
   bool SendFromHook(std::size_t index);
   // Until Reset, SendFromHook holds small CPU gradients back, and submits them together once they
-  // are worth a batch. False submits those that it holds.
+  // are worth a batch. That is several times cheaper, because autograd evicts the code of a
+  // submission from the caches between two hooks. False submits the gradients that it holds.
   void SetHolding(bool is_holding);
   // Submits the gradients that are held back, like SendRemaining.
   void SendHeld() { SubmitHeld(Overlap::kNone); }

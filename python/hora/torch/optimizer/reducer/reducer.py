@@ -152,14 +152,8 @@ class GradientReducer:
         self.shortage = self._reductions.shortage
         self._results = KeptResults(self._tracked, self._step)
         self._buckets = BucketAgreement(self._tracked, self._reductions, encoding.process_set)
-        self._voter = Voter(
-            self._tracked,
-            self._reductions,
-            self._overlap,
-            self._results,
-            self._buckets,
-            op_options=encoding.op_options,
-        )
+        parts = self._tracked, self._reductions, self._overlap, self._results, self._buckets
+        self._voter = Voter(*parts, op_options=encoding.op_options)
         self._joins = JoinHandler(
             encoding.op_options.process_set, self._buckets, self._voter, self._reductions
         )
