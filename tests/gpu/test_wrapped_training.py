@@ -22,7 +22,7 @@ def test_steady_step_has_two_votes_and_runs_no_python_code_per_gradient(hvd, loo
     gc.collect()  # the optimizers of earlier tests would add work
     with torch.device("cuda"):
         small, large = (steady_steps.python_lines(loop, blocks) for blocks in (2, 4))
-        assert not large - small
+        assert dict(large - small) == {}
         assert steady_steps.votes(loop) == 2
 
 

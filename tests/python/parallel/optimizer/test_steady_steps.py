@@ -37,7 +37,7 @@ def test_step_runs_no_python_code_per_gradient(hvd, overlap):
     for loop in VOTES:
         small, large = (steady_steps.python_lines(loop, blocks, overlap) for blocks in (2, 6))
         assert small.total() > 0
-        assert not large - small, loop
+        assert dict(large - small) == {}, loop
 
 
 @pytest.mark.parametrize("overlap", [False, True])

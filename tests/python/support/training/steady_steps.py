@@ -15,7 +15,7 @@ from hora import _core
 from torch import nn
 
 _PACKAGE = os.path.dirname(hora.__file__)
-_WARMUP_STEPS = 5  # the next comparison of the replicas is in step 8
+_WARMUP_STEPS = 5
 
 
 class Training:
@@ -33,7 +33,8 @@ class Training:
 
     def wrap(self, parameters):
         optimizer = torch.optim.SGD(parameters, lr=1e-3)
-        return hvd.wrap_optimizer(optimizer, self.model, overlap=self.overlap)
+        # The comparison of the replicas is rare, and on a GPU it ends in an unknown later step.
+        return hvd.wrap_optimizer(optimizer, self.model, overlap=self.overlap, check_replicas=False)
 
     def loss(self, model=None):
         inputs = torch.arange(12.0).view(3, 4).add(hvd.rank() + self.steps).sin()
