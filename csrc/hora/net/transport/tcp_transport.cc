@@ -209,9 +209,12 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
     return has_moved;
   }
 
-  // Lets the thread continue what a caller has left unfinished, unless a caller is polling.
+  // Lets the thread continue what a caller has left unfinished, unless a caller is polling. A
+  // thread that is awake finds the work before it sleeps.
   void HandOverWork() {
-    if (has_work_.load() && does_thread_transfer_.load()) thread_.Wake();
+    if (has_work_.load() && does_thread_transfer_.load() && may_sleep_.exchange(false)) {
+      thread_.Wake();
+    }
   }
 
   void Lock() HORA_ACQUIRE(mutex_) {
@@ -253,12 +256,14 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
     }
     TimePoint connector_deadline = TimePoint::max();
     while (!thread_.stopping()) {
+      may_sleep_.store(true);  // before the check for work, so that no handover is lost
       const bool is_busy =
           has_requests_.load() || (has_work_.load() && does_thread_transfer_.load());
       std::array<epoll_event, 3> events;
       const int count =
           epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()),
                      is_busy ? 0 : PollTimeoutMs(std::min(next_tick_, connector_deadline)));
+      may_sleep_.store(false);
       bool polls_connector = connector_deadline <= Now();
       for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
         if (event.data.u64 == kWakeEvent) thread_.ClearWake();
@@ -318,6 +323,7 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
   std::condition_variable links_ended_;
   std::atomic<bool> has_work_{false};
   std::atomic<bool> has_requests_{false};
+  std::atomic<bool> may_sleep_{false};  // the thread needs a wakeup to notice has_work_
   std::atomic<std::uint64_t> window_bytes_{0};
 
   Mutex polling_mutex_;
