@@ -48,16 +48,16 @@ def multiply_all(tensors: Sequence[torch.Tensor], factor: float) -> None:
     with torch.no_grad():
         for positions in _positions_by_type(tensors):
             if factor == 0:
-                torch._foreach_zero_(_at(tensors, positions))
+                torch._foreach_zero_(_stored_values(_at(tensors, positions)))
             elif factor != 1:
-                torch._foreach_mul_(_at(tensors, positions), factor)
+                torch._foreach_mul_(_stored_values(_at(tensors, positions)), factor)
 
 
 def divide_all(tensors: Sequence[torch.Tensor], divisor: float) -> None:
     """Divides in place."""
     with torch.no_grad():
         for positions in _positions_by_type(tensors):
-            torch._foreach_div_(_at(tensors, positions), divisor)
+            torch._foreach_div_(_stored_values(_at(tensors, positions)), divisor)
 
 
 def to_host_all(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
@@ -104,3 +104,13 @@ def _positions_by_type(*lists: Sequence[torch.Tensor]) -> list[list[int]]:
 
 def _at(tensors: Sequence[torch.Tensor], positions: list[int]) -> list[torch.Tensor]:
     return list(map(tensors.__getitem__, positions))
+
+
+def _stored_values(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Undoes lazy conjugations, which PyTorch's in-place functions on lists reject.
+
+    Scaling by a real number has the same effect on the tensors, which have one dtype.
+    """
+    if not tensors[0].is_complex():
+        return tensors
+    return [each.conj() if each.is_conj() else each for each in tensors]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import gc
+import warnings
 
 import pytest
 import torch
@@ -17,6 +19,7 @@ VOTES = {
     "clipping": 2,
     "weights": 2,
     "frozen_half": 2,
+    "frozen_end": 2,
     "half_outside_the_optimizer": 2,
     "scaler_step": 2,
     "accumulation": 3,  # two passes
@@ -144,3 +147,82 @@ def test_nested_pass_finds_all_earlier_gradients_in_flight(hvd):
 def test_overlap_does_not_change_a_bit(hvd, loop):
     models = [steady_steps.warmed_up(loop, 2, overlap).model for overlap in (False, True)]
     torch.testing.assert_close(*(each.state_dict() for each in models), rtol=0, atol=0)
+
+
+def assert_trains_like_one_process(hvd, parts, loss_of, weight_of=None, overlap=True):
+    """Trains each module of ``parts`` with its own optimizer, on ``loss_of(parts, rank, step)``."""
+    optimizers = [
+        hvd.wrap_optimizer(torch.optim.SGD(part.parameters(), 0.1), part, overlap=overlap)
+        for part in parts
+    ]
+    reference = copy.deepcopy(parts)
+    single = torch.optim.SGD(reference.parameters(), 0.1)
+    for step in range(4):
+        weights = [weight_of(rank, step) if weight_of else 1 for rank in range(hvd.size())]
+        for optimizer in optimizers if weight_of else ():
+            optimizer.set_weight(weights[hvd.rank()])
+        loss_of(parts, hvd.rank(), step).backward()
+        total = sum(weight * loss_of(reference, rank, step) for rank, weight in enumerate(weights))
+        (total / sum(weights)).backward()
+        for optimizer in (*optimizers, single):
+            optimizer.step()
+            optimizer.zero_grad()
+    torch.testing.assert_close(parts.state_dict(), reference.state_dict())
+
+
+def parameters_of_sizes(*sizes, dtype=torch.float32):
+    return torch.nn.ParameterList(torch.randn(size, dtype=dtype) for size in sizes)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_only_a_rank_with_the_weight_zero_uses_a_parameter(hvd, overlap):
+    def is_idle(rank, step):
+        return (rank, step) == (1, 2)
+
+    def loss_of(parts, rank, step):
+        return parts[0][int(is_idle(rank, step))].square().sum()
+
+    parts = torch.nn.ModuleList([parameters_of_sizes(4, 4)])
+    assert_trains_like_one_process(
+        hvd, parts, loss_of, lambda *at: 0 if is_idle(*at) else 4, overlap
+    )
+
+
+@pytest.mark.parametrize("kind", ["weighted slices", "one memory"])
+def test_related_gradients_survive_a_round_that_selects_other_optimizers(hvd, kind):
+    large = 1 << 16  # its hook sends it at once
+
+    def loss_of(parts, rank, step):
+        first, second = parts[0]
+        if kind == "one memory":
+            loss = (first.view(2, -1) + second.view(2, -1)).square().mean()
+        else:
+            loss = torch.cat([first, second]).square().mean()
+        return loss if (rank, step) == (1, 2) else loss + parts[1][0].square().sum()
+
+    sizes = (large, large) if kind == "one memory" else (large, 4)
+    parts = torch.nn.ModuleList([parameters_of_sizes(*sizes), parameters_of_sizes(4)])
+    weight_of = None if kind == "one memory" else lambda rank, _: 2 + rank
+    assert_trains_like_one_process(hvd, parts, loss_of, weight_of)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_weights_apply_to_a_conjugated_gradient(hvd, overlap):
+    def loss_of(parts, rank, _):
+        return (parts[0][0].conj() * torch.full((4,), 1 + rank * 1j)).abs().sum()
+
+    parts = torch.nn.ModuleList([parameters_of_sizes(4, dtype=torch.complex64)])
+    assert_trains_like_one_process(hvd, parts, loss_of, lambda rank, _: 2 + rank, overlap)
+
+
+@pytest.mark.extended
+def test_compiled_autograd_does_not_warn_about_the_hooks(hvd):
+    training = steady_steps.Training(1)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        loss = training.loss()
+        with torch._dynamo.compiled_autograd._enable(torch.compile(backend="eager")):
+            loss.backward()
+    assert not [each for each in caught if "gradient_hook" in str(each.message)]
+    gradient = training.model[0][1].weight.grad
+    assert torch.equal(gradient, hvd.broadcast(gradient, 0))

@@ -80,6 +80,10 @@ class Training:
         self.model[::2].requires_grad_(False)
         self.plain()
 
+    def frozen_end(self):
+        self.model[1:].requires_grad_(False)
+        self.plain()
+
     def half_outside_the_optimizer(self):
         if not self.steps:
             self.model[::2].requires_grad_(False)

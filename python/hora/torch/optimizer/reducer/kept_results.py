@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from itertools import compress, islice
-from operator import attrgetter
+from itertools import compress, islice, repeat
+from operator import attrgetter, is_not
 from typing import NamedTuple
 
 import torch
@@ -13,6 +13,7 @@ from hora.torch.optimizer.reducer.phase import REDUCED_PHASES, StepPhase
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters, weak_callback
 
 _SAMPLE_NUMEL = 64
+_gradient_of = attrgetter("parameter.grad")
 _is_on_cpu = attrgetter("parameter.is_cpu")
 
 
@@ -67,8 +68,10 @@ class KeptResults:
 
         One would not do, because a backward pass may add to it before the next hook looks.
         """
-        states = filter(_is_on_cpu, reversed(self._parameters.states))
-        nonzero = (state.index for state in states if _begins_nonzero(state.parameter.grad))
+        states = self._parameters.states[::-1]
+        have_gradients = map(is_not, map(_gradient_of, states), repeat(None))
+        candidates = filter(_is_on_cpu, compress(states, have_gradients))
+        nonzero = (state.index for state in candidates if _begins_nonzero(state.parameter.grad))
         self._nonzero = frozenset(islice(nonzero, 2))
 
     def on_zero_grad(self) -> None:

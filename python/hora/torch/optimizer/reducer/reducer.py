@@ -610,6 +610,7 @@ class GradientReducer:
         Also returns the reduced gradients that some ranks have kept and others have discarded.
         """
         is_average = self._encoding.is_average
+        self._voter.keeps_invalid = False
         clipping = self._clipping
         self._clips.forget()
         if clipping is not None and clipping.has_effect and self._vote.checksums_differ:
@@ -645,6 +646,8 @@ class GradientReducer:
         # At the end of a backward pass, only autograd and hooks can have changed a gradient.
         if not (own.is_invalid or (self._contract.owns_gradients and place is Place.READ)):
             self._warnings.before_reduction()
+        # If a round drops this vote, the next one must ignore what hora does to the gradients.
+        self._voter.keeps_invalid = self._contract.owns_gradients
         if self.shortage.has_failed_pass and own.needs_buckets:
             self.shortage.check_fusion_buffer(tracked.states, tracked.settings.bucket_bytes or 0)
         try:
@@ -807,6 +810,7 @@ class GradientReducer:
         """Lets the hooks work without Python. Unless the pass ``reduces``, they send nothing."""
         self._tracked.collector.open_pass(may_send=reduces and not self._tracked.is_shared)
         self._tracked.sender.set_holding(True)
+        self._voter.keeps_invalid = False
 
     def stop_holding(self) -> None:
         """Makes the hooks of the open pass send each gradient at once, however small it is."""

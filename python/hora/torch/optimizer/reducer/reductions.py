@@ -164,7 +164,10 @@ class Reductions:
         """
         if self.weight is not None:
             self._step_factor()  # another rank's hook may have started the exchange of the weights
-        if not omitted and self._sender.send_remaining() and self._agreed is _REGULAR:
+        is_regular = self._agreed is _REGULAR
+        # A gradient that only ranks with the weight 0 have is unused, and the others omit it.
+        sends_all = not omitted and (is_regular or self.weight != 0)
+        if sends_all and self._sender.send_remaining() and is_regular:
             return
         self._step_factor()  # rescales the residuals, even without a weight
         if self.shortage.has_failed_pass:

@@ -24,6 +24,7 @@ from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
 from hora.torch.optimizer.reducer.phase import Phase, StepPhase
 from hora.torch.optimizer.reducer.usage_errors import SHARED_CAUSE
+from hora.torch_patches.dynamo import never_compile
 
 _requires_grad = attrgetter("parameter.requires_grad")
 
@@ -247,7 +248,8 @@ class TrackedParameters:
                 self._without_hook.append(state)
                 continue
             register = state.parameter.register_post_accumulate_grad_hook
-            hook = self.collector.hook(state.index)
+            # Compiled autograd warns about a plain C++ function. This wrapper runs no Python code.
+            hook = staticmethod(self.collector.hook(state.index))
             self.hooks[state.index] = register(hook)  # type: ignore[no-untyped-call]
 
     def close(self) -> None:
@@ -302,6 +304,7 @@ def weak_callback(method: Callable[..., None]) -> Callable[..., None]:
     """Wraps a bound method weakly, so that a model does not keep its old optimizers alive."""
     reference = weakref.WeakMethod(method)
 
+    @never_compile  # compiled autograd calls the hooks while Dynamo is active
     def call(*args: Any) -> None:
         if (bound := reference()) is not None:
             bound(*args)

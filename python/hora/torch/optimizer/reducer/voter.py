@@ -31,6 +31,7 @@ class Voter:
 
     Attributes:
         invalid: The gradients for which this rank has last voted ``is_invalid``.
+        keeps_invalid: The next vote repeats ``invalid``, because only hora has made changes since.
     """
 
     def __init__(
@@ -53,11 +54,13 @@ class Voter:
         )
         self._stale: list[int] = []
         self.invalid: list[int] = []
+        self.keeps_invalid = False
 
     def on_local_gradients(self, place: Place) -> Vote:
         """Returns the vote of a rank whose gradients need a reduction."""
         self._stale = self._reductions.find_stale()
-        self.invalid = self._parameters.sender.changed(_core.Overlap.IN_PLACE)
+        if not self.keeps_invalid:
+            self.invalid = self._parameters.sender.changed(_core.Overlap.IN_PLACE)
         return Vote(
             place,
             self._overlap.may_send_copies,

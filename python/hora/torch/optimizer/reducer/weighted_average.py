@@ -233,9 +233,8 @@ class WeightFactor:
 
     def _normalize(self, weight: float | None, mean: MeanWeight | None) -> float | None:
         value = 1.0 if weight is None or mean is None else mean.wait()
-        if self._parameters.states[
-            0
-        ].encoding.may_use_codec:  # reading the loss scale waits for the GPU
+        # Reading the loss scale waits for the GPU.
+        if self._parameters.states[0].encoding.may_use_codec:
             self._feedback.rescale(value)
         return None if weight is None else weight / value
 
