@@ -2,6 +2,8 @@
 #pragma once
 
 #include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 #include <vector>
 
@@ -17,7 +19,9 @@ inline void ResetAConnection(Random& random) {
     if (PeerName(fd).starts_with("127.")) connected.push_back(fd);
   }
   const sockaddr none{.sa_family = AF_UNSPEC};
-  if (!connected.empty()) connect(connected[random() % connected.size()], &none, sizeof(none));
+  if (connected.empty()) return;
+  // ThreadSanitizer takes connect() for the creation of a descriptor, which its owner is using.
+  syscall(SYS_connect, connected[random() % connected.size()], &none, sizeof(none));
 }
 
 }  // namespace hora
