@@ -54,7 +54,7 @@ SECONDS ?= 60
 # The goals of `make bench`, and the rows of `make bench-algorithms`. Empty means all.
 GOALS ?=
 ROWS ?=
-# An interpreter with the earlier version that `make bench` compares with. Empty means build it.
+# An interpreter with the earlier version that `make bench` compares with. Empty means none.
 REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)

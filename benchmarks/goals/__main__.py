@@ -34,6 +34,7 @@ from benchmarks.goals import (
 )
 from benchmarks.goals.measure import Bench, GoalFunction
 from benchmarks.goals.paired import MIN_TURNS
+from benchmarks.goals.scaling_steps import SYNCHRONIZED
 from benchmarks.goals.step_timing import LIBRARIES
 
 
@@ -52,7 +53,14 @@ SUITES = {
     "gpu": goals_of(gpu_goals),
 }
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
-PUBLISHED = ["comparisons", "A2", "B2", "S1", "S2"]  # these fill every table of the manual
+# The rows that the manual shows, in the order of its tables. Together they take about an hour.
+PUBLISHED = [
+    *("T11", "T2", "T1:4 hosts", "T8", "T9", "T7:ResNet-50", "T10", "N6:Switch", "N8:Switch"),
+    *("R2:`Trainer`, lost rank", "R1", "T5:`wrap_optimizer`, digits", "T5:DDP, digits"),
+    *("T5:28 MB MLP", "H1:MLP, AdamW", "H1:GPT", "B2", "S1", "S2", "A2"),
+    *("N1:CUBIC", "N2:CUBIC", "N3:8 hosts, CUBIC", "N4:CUBIC", "N9", "N7", "N5", "T3"),
+    *("H5", "H3", "C4"),
+]
 CHOICES = ", ".join([*SUITES, *GOALS])
 OPTIONAL_LIBRARIES = [
     name
@@ -83,7 +91,7 @@ def parse_arguments() -> argparse.Namespace:
         default="",
         help="an interpreter with hora 0.6 or later. Between hosts, each variant of hora then also "
         "runs on that version. Without it, only H5 and T5 compare with an earlier hora, "
-        "and build it",
+        "and build it, except with --publish",
     )
     parser.add_argument(
         "--turns", type=int, metavar="N", help="timed steps per library between hosts, and kills"
@@ -95,7 +103,7 @@ def parse_arguments() -> argparse.Namespace:
         choices=OPTIONAL_LIBRARIES,
         metavar="LIBRARY",
         help="omit a library from the steps between hosts, except in T10; repeatable: %(choices)s. "
-        f"'{results.REFERENCE}' omits every variant on the earlier version",
+        f"'{results.REFERENCE}' omits every variant on the earlier version, also on one host",
     )
     args = parser.parse_args()
     args.goals = [name for each in args.goals for name in SUITES.get(each, [each])]
@@ -112,6 +120,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"--turns: {args.turns} gives no interval. Pass at least {MIN_TURNS}")
     if args.reference_python and not os.access(args.reference_python, os.X_OK):
         parser.error(f"--reference-python: {args.reference_python} is not an executable file")
+    if args.publish and not args.reference_python:  # no page shows these
+        args.omit += [results.REFERENCE, SYNCHRONIZED]
     return args
 
 

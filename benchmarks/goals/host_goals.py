@@ -36,19 +36,25 @@ TRAINING_STEPS = {
         ("`DistributedOptimizer`", models.DIGITS, 12),
         ("DDP", models.DIGITS, 12),
         ("DDP", models.GPT, 30),
+        ("`wrap_optimizer`", models.WIDE, 30),
         ("DDP", models.WIDE, 30),
         ("FSDP2", models.WIDE, 30),
     )
 }
+# The largest time of a step with ShardedUpdate, relative to that with AllReduce.
+SHARDED_LIMITS = {
+    models.WIDE_ADAMW: 0.78,
+    models.WIDE_FUSED: 0.9,
+    models.GPT_ADAMW: 1,
+    models.GPT_CLIPPED: 1,
+}
 
 
-@goal("H1")
+@goal("H1", [workload.name for workload in SHARDED_LIMITS])
 def sharded_update_step_time(bench: Bench) -> None:
     """Training step with ShardedUpdate against AllReduce."""
-    limits = {models.WIDE_ADAMW: 0.78, models.WIDE_FUSED: 0.9}
-    if not bench.is_quick:
-        limits |= {models.GPT_ADAMW: 1, models.GPT_CLIPPED: 1}
-    for workload, limit in limits.items():
+    limits = [(x, limit) for x, limit in SHARDED_LIMITS.items() if bench.selects(x.name)]
+    for workload, limit in limits[: 2 if bench.is_quick else None]:
         variants = [
             Variant("hora", wrapped_step, (workload, True), SHARDED),
             Variant("AllReduce", wrapped_step, (workload,), WRAPPED),
@@ -102,7 +108,9 @@ def host_regressions(bench: Bench) -> None:
 
 
 def reference_python(bench: Bench) -> str:
-    """Returns an interpreter with the earlier version of hora, or "" if it cannot be built."""
+    """Returns an interpreter with the earlier version of hora, or "" if there is none."""
+    if REFERENCE in bench.omitted:
+        return ""
     with bench.part():
         return bench.reference_python or peers.build_reference()
     return ""

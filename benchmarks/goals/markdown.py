@@ -6,25 +6,16 @@ from collections.abc import Iterable, Sequence
 
 from benchmarks.goals.results import Row, format_value
 
+TIE = "tie"
 
-def table(header: Sequence[str], lines: Iterable[Sequence[str]], rows: Iterable[Row]) -> str:
-    """Returns a table that names its releases and processors, or "" if it has no lines.
 
-    Args:
-        header: The headings. A column that has only dashes is left out.
-        lines: The cells.
-        rows: The source of each line. If their origins differ, the table gets a column for them.
-    """
+def table(header: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    """Returns a table without the columns that have only dashes, or "" if it has no lines."""
     if not (lines := list(lines)):
         return ""
     columns = [each for each in zip(header, *lines, strict=True) if set(each[1:]) != {"–"}]
-    origins = [row.origin for row in rows]
-    caption = ["", f"Measured with hora {origins[0]}."]
-    if len(set(origins)) > 1:
-        columns.append(("Measured with", *origins))
-        caption = []
     first, *rest = (f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
-    return "\n".join([first, "|---" * len(columns) + "|", *rest, *caption])
+    return "\n".join([first, "|---" * len(columns) + "|", *rest])
 
 
 def cells_of(row: Row, names: Sequence[str]) -> list[str]:
@@ -38,3 +29,19 @@ def difference_cell(row: Row, name: str, other: str) -> str:
         return "–"
     text = difference.in_percent_of(row.values[other])
     return difference.verdict(text, text, f"**{text}**")
+
+
+def speed_text(row: Row, name: str, other: str) -> str:
+    """Returns how many times as fast as ``other`` the library ``name`` is, or ``TIE``."""
+    if (difference := row.difference(name, other)) and difference.is_tie:
+        return TIE
+    speed = row.speed(name, other)
+    return f"{speed:.{0 if speed >= 10 else 1 if speed >= 1.2 else 2}f}×"
+
+
+def speed_cell(row: Row, name: str, other: str) -> str:
+    """Returns the speed of ``name`` against ``other``, in bold if it loses, or a dash."""
+    if other not in row.values:
+        return "–"
+    text = speed_text(row, name, other)
+    return f"**{text}**" if text != TIE and row.speed(name, other) < 1 else text

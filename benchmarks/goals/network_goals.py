@@ -67,6 +67,18 @@ DISTANT = Setup(delay_ms=12)
 NETWORKS = {"Switch": SWITCH, "Racks": RACKS, "Distant": DISTANT}
 
 
+def variations(*setups: Setup) -> dict[str, Setup]:
+    """Returns each setup with each congestion control, by its label."""
+    varied = (replace(x, congestion_control=name) for x in setups for name in CONGESTION_CONTROLS)
+    return {setup.label(): setup for setup in varied}
+
+
+SWITCH_SETUPS = variations(SWITCH)
+RACK_SETUPS = variations(RACKS, replace(RACKS, is_alternating=True))
+LARGE_DISTANT_SETUPS = variations(replace(DISTANT, hosts=16))
+DISTANT_SETUPS = variations(DISTANT) | LARGE_DISTANT_SETUPS
+
+
 @contextmanager
 def emulated(bench: Bench, setup: Setup) -> Iterator[Network]:
     """Yields the hosts of a setup."""
@@ -186,21 +198,18 @@ def record_rate_limited(bench: Bench, table: str, setup: Setup, least: Sequence[
                 bench.at_most(f"{case}, uplink's bytes over the least", carried, 1.05)
 
 
-@goal("N1")
+@goal("N1", SWITCH_SETUPS)
 def collectives_on_switch(bench: Bench) -> None:
     """Collectives of 16 MiB on one switch."""
-    for name in CONGESTION_CONTROLS:
-        setup = replace(SWITCH, congestion_control=name)
-        record_rate_limited(bench, "switch", setup, (14 / 8, 7 / 8, 7 / 8, 1))
+    for label in filter(bench.selects, SWITCH_SETUPS):
+        record_rate_limited(bench, "switch", SWITCH_SETUPS[label], (14 / 8, 7 / 8, 7 / 8, 1))
 
 
-@goal("N2")
+@goal("N2", RACK_SETUPS)
 def collectives_on_racks(bench: Bench) -> None:
     """Collectives of 16 MiB on two racks."""
-    for name in CONGESTION_CONTROLS:
-        for is_alternating in (False, True):
-            setup = replace(RACKS, congestion_control=name, is_alternating=is_alternating)
-            record_rate_limited(bench, "racks", setup, (1, 1 / 2, 1 / 2, 1))
+    for label in filter(bench.selects, RACK_SETUPS):
+        record_rate_limited(bench, "racks", RACK_SETUPS[label], (1, 1 / 2, 1 / 2, 1))
 
 
 def record_round_trips(bench: Bench, table: str, case: str, timing: Timing) -> None:
@@ -209,30 +218,29 @@ def record_round_trips(bench: Bench, table: str, case: str, timing: Timing) -> N
     bench.at_most(f"{case}, time over the best peer's", timing.over_best_peer(), 1)
 
 
-@goal("N3")
+@goal("N3", DISTANT_SETUPS)
 def collectives_on_distant_hosts(bench: Bench) -> None:
     """Collectives of 4 MiB on distant hosts, also after a second without traffic."""
-    for hosts, name in ((hosts, name) for hosts in (8, 16) for name in CONGESTION_CONTROLS):
-        setup = replace(DISTANT, hosts=hosts, congestion_control=name)
+    for label in filter(bench.selects, DISTANT_SETUPS):
+        setup = DISTANT_SETUPS[label]
         with bench.part(), emulated(bench, setup) as network, all_libraries(bench, network) as jobs:
             for op in OPERATIONS:
                 for table, repetitions, pause_s in (("distant", 6, 0), ("after-pause", 2, 1)):
                     timing = time_libraries(
                         bench, network, jobs, (op, 4 * MIB), repetitions, pause_s=pause_s
                     )
-                    record_round_trips(bench, table, f"{op}, {setup.label()}", timing)
+                    record_round_trips(bench, table, f"{op}, {label}", timing)
                     if op == "allreduce":
                         speedup = timing.seconds["Gloo"] / timing.seconds["hora"]
                         bench.at_least(f"{table}, speedup over Gloo", speedup, 3)
 
 
-@goal("N4")
+@goal("N4", LARGE_DISTANT_SETUPS)
 def ddp_step_on_distant_hosts(bench: Bench) -> None:
     """DDP step with 3 MB of gradients on 16 distant hosts."""
-    for name in CONGESTION_CONTROLS:
-        setup = replace(DISTANT, hosts=16, congestion_control=name)
+    for label in filter(bench.selects, LARGE_DISTANT_SETUPS):
         seconds = {}
-        with bench.part(), emulated(bench, setup) as network:
+        with bench.part(), emulated(bench, LARGE_DISTANT_SETUPS[label]) as network:
             for library in ("hora", "Gloo"):
                 with torch_job(network, library) as job:
                     cluster_goals.time_call(job, INIT, 1)
@@ -240,7 +248,7 @@ def ddp_step_on_distant_hosts(bench: Bench) -> None:
                     job.call(cluster_calls.prepare, DDP_STEP)
                     seconds[library] = min(cluster_goals.time_prepared(job) for _ in steps)
                     job.call(cluster_calls.check_result)
-            record_round_trips(bench, "distant", f"{DDP_STEP}, {setup.label()}", Timing(seconds, 0))
+            record_round_trips(bench, "distant", f"{DDP_STEP}, {label}", Timing(seconds, 0))
             bench.at_least("speedup", seconds["Gloo"] / seconds["hora"], 3)
 
 
@@ -322,12 +330,12 @@ def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, floa
     return bench.shared[key]
 
 
-@goal("N6")
+@goal("N6", NETWORKS)
 def fine_tuning_time_to_loss(bench: Bench) -> None:
     """An unedited Trainer fine-tunes a small BERT until it reaches Gloo's validation loss."""
-    for case, setup in NETWORKS.items():
+    for case in filter(bench.selects, NETWORKS):
         with bench.part():
-            seconds = fine_tuning_seconds(bench, case, setup)
+            seconds = fine_tuning_seconds(bench, case, NETWORKS[case])
             bench.at_least(f"{case}, speedup with {CODEC}", seconds["Gloo"] / seconds[CODEC], 3)
 
 
@@ -349,14 +357,14 @@ def small_calls_on_distant_hosts(bench: Bench) -> None:
             bench.at_most(name, trips, limits[name], TRIPS)
 
 
-@goal("N8")
+@goal("N8", NETWORKS)
 def masked_language_model_training(bench: Bench) -> None:
     """The model of N6 as a masked language model, whose tied embeddings leave no zeros to omit."""
     require_hosts()
     steps = 1 if bench.is_quick else TIED_TRAINING_STEPS
     arguments = [download_model(MODEL), "fill-mask", str(steps)]
-    for case, setup in NETWORKS.items():
-        with bench.part(), emulated(bench, setup) as network:
+    for case in filter(bench.selects, NETWORKS):
+        with bench.part(), emulated(bench, NETWORKS[case]) as network:
             runs = {name: fine_tune(network, name, arguments) for name in ("Gloo", "hora")}
             losses = {name: run["loss"] for name, run in runs.items()}
             if not math.isclose(losses["hora"], losses["Gloo"], rel_tol=0.01):

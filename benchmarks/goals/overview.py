@@ -1,165 +1,123 @@
-"""The README's summary and chart. Both show only rows that have confidence intervals."""
+"""The README's table and chart. Both show hora's speed in the same cases."""
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from benchmarks.goals import plot
-from benchmarks.goals.markdown import difference_cell, table
-from benchmarks.goals.results import (
-    DDP_ON_GLOO,
-    HOROVOD_ALONE,
-    NO_COMMUNICATION,
-    ROOT,
-    WITHOUT_TLS,
-    Row,
-    Tables,
-)
+from benchmarks.goals.markdown import TIE, speed_cell, speed_text, table
+from benchmarks.goals.results import DDP_ON_GLOO, DDP_ON_HORA, ROOT, WITHOUT_TLS, Row, Tables
 
 CHART = ROOT / "docs" / "overview-results.svg"
-TABLES = ("step-time", "restarts")
 RESTART_CASE = "Hugging Face `Trainer`, lost rank"
-PEERS = (DDP_ON_GLOO, "Horovod")
-PEER_COLOR = "#777777"
-COMPUTATION_COLOR = "#dddddd"
+COLORS = {"Gloo": "#e69f00", "Horovod": "#0072b2"}  # of the bars, by peer
+TICKS = (0.25, 0.5, 1, 2, 5, 10, 20)
 
 
 @dataclass(frozen=True)
 class Case:
-    """A training step that the README shows."""
+    """A saved row that the README shows."""
 
-    prefix: str  # of its name in the table "step-time"; the name of a processor may follow
-    kind: str  # "real" or "simulated"
-    subject: str
-    is_charted: bool = False
-    variants: tuple[str, ...] = ("hora",)
-
-    @property
-    def title(self) -> str:
-        return f"{self.kind.capitalize()} {self.subject}"
+    title: str
+    table: str
+    row: str
+    variant: str = "hora"
 
 
-_BOTH = ("hora", WITHOUT_TLS)
 CASES = (
-    Case("Simulated ResNet-50, 4 hosts", "simulated", "ResNet-50, 4 hosts, 500 Mbit/s", True),
+    Case("Allreduce of 12 KB, two hosts", "two-hosts", "12 KB, unlimited link, TLS"),
+    Case("Allreduce of 64 MiB, one host", "one-host", "allreduce, 64 MiB"),
+    Case("Allreduce of 25 MB, two hosts", "two-hosts", "25 MB, unlimited link, TLS"),
+    Case("FSDP2 step, 28 MB, one host", "steps", "FSDP2, 28 MB MLP"),
+    Case("DDP step, 3 MB, 16 distant hosts †", "distant", "DDP step, 3 MB, 16 hosts, CUBIC"),
     Case(
-        "Simulated ResNet-50, 2 racks", "simulated", "ResNet-50, 2 racks, 133 Mbit/s uplink", True
+        "Simulated ResNet-50 step, two racks",
+        "step-time",
+        "Simulated ResNet-50, 2 racks of 4 hosts",
     ),
-    Case("Simulated ResNet-50, 10 Gbit/s", "simulated", "ResNet-50, 2 hosts, 10 Gbit/s"),
-    Case("ResNet-18, 1 Gbit/s", "real", "ResNet-18, 2 hosts, 1 Gbit/s"),
-    Case("ResNet-18, 10 Gbit/s", "real", "ResNet-18, 2 hosts, 10 Gbit/s", True, _BOTH),
-    Case("Transformer, 10 Gbit/s", "real", "transformer, 2 hosts, 10 Gbit/s", False, _BOTH),
+    Case("ResNet-18 step, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s"),
+    Case("ResNet-18 step, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s"),
+    Case("… without encryption", "step-time", "ResNet-18, 10 Gbit/s", WITHOUT_TLS),
+    Case("… with DDP †", "step-time", "ResNet-18, 10 Gbit/s", DDP_ON_HORA),
+    Case("Transformer step, 10 Gbit/s", "step-time", "Transformer, 10 Gbit/s"),
+    Case("Simulated ResNet-50 step, 10 Gbit/s", "step-time", "Simulated ResNet-50, 10 Gbit/s"),
 )
+TABLES = {case.table for case in CASES}  # those of the chart
 
 
-def _steps(tables: Tables) -> dict[Case, Row]:
-    """Returns the newest row of each case that has been compared with DDP on Gloo."""
-    rows = sorted(tables.get("step-time", {}).items(), key=lambda x: (x[1].date, x[1].origin))
-    return {
-        case: row
-        for case in CASES
-        for name, row in rows
-        if name.startswith(case.prefix) and row.difference("hora", DDP_ON_GLOO)
-    }
+def measured_cases(tables: Tables) -> dict[Case, Row]:
+    """Returns the row of each case that has been measured."""
+    rows = {case: tables.get(case.table, {}).get(case.row) for case in CASES}
+    return {case: row for case, row in rows.items() if row and case.variant in row.values}
 
 
-def _restart(tables: Tables) -> Row | None:
-    row = tables.get("restarts", {}).get(RESTART_CASE)
-    return row if row and row.difference("hora", "torchrun") else None
+def _column_of(peer: str, row: Row) -> str:
+    return DDP_ON_GLOO if peer == "Gloo" and DDP_ON_GLOO in row.values else peer
 
 
-def has_chart(tables: Tables) -> bool:
-    return bool(_restart(tables)) or any(case.is_charted for case in _steps(tables))
-
-
-def _score(rows: list[Row], peer: str, noun: str) -> str:
-    verdicts = ("faster", "tied", "slower")
-    counts = Counter(x.verdict(*verdicts) for row in rows if (x := row.difference("hora", peer)))
-    if not (clauses := [f"{x} in {counts[x]}" for x in verdicts if counts[x]]):
+def _restart_sentence(tables: Tables) -> str:
+    if not (row := tables.get("restarts", {}).get(RESTART_CASE)):
         return ""
-    clauses[0] += f" of {counts.total()} {noun}{'' if counts.total() == 1 else 's'}"
-    listed = " and ".join(filter(None, [", ".join(clauses[:-1]), clauses[-1]]))
-    return f"Against {peer}, hora is {listed}."
-
-
-def _scores(steps: dict[Case, Row], kind: str) -> str:
-    """Returns a sentence for each peer about the "real" or the "simulated" cases."""
-    rows = [row for case, row in steps.items() if case.kind == kind]
-    return " ".join(filter(None, (_score(rows, peer, f"{kind} case") for peer in PEERS)))
-
-
-def _restart_sentence(row: Row) -> str:
-    own, other = row.values["hora"], row.values["torchrun"]
-    verdict = row.differences["hora"]["torchrun"].verdict(
-        f"{other / own:.1f} times as fast as torchrun",
-        "which is a tie with torchrun",
-        f"which is {own / other:.1f} times as long as torchrun takes",
-    )
     return (
-        f"After the loss of a rank, hora resumes a Hugging Face `Trainer` in {own:.1f} s, "
-        f"{verdict} (hora {row.origin})."
+        f"After the loss of a rank, a Hugging Face `Trainer` resumes in {row.values['hora']:.1f} s "
+        f"under `horarun`, and in {row.values['torchrun']:.1f} s under torchrun."
     )
 
 
 def summary(tables: Tables) -> str:
-    """Returns the README's conclusion, its chart and its table."""
-    steps = _steps(tables)
-    lines, rows = [], []
-    for case, row in steps.items():
-        for name in (name for name in case.variants if name in row.values):
-            title = case.title if name == "hora" else "… the same without TLS"
-            lines.append([title, *(difference_cell(row, name, peer) for peer in PEERS)])
-            rows.append(row)
-    description = "The times of training steps and of a restart, with hora and with other libraries"
+    """Returns the README's chart, its table and the time of a restart."""
+    cases = measured_cases(tables)
+    lines = [
+        [case.title, *(speed_cell(row, case.variant, _column_of(x, row)) for x in COLORS)]
+        for case, row in cases.items()
+    ]
+    description = "hora's speed against Gloo and Horovod, in the cases of the table below"
     paragraphs = [
-        f"**{real}**" if (real := _scores(steps, "real")) else "",
-        _scores(steps, "simulated"),
-        table(["hora's training step", *(f"Against {peer}" for peer in PEERS)], lines, rows),
-        _restart_sentence(restart) if (restart := _restart(tables)) else "",
-        f"![{description}]({CHART.relative_to(ROOT)})" if has_chart(tables) else "",
+        f"![{description}]({CHART.relative_to(ROOT)})" if cases else "",
+        table(["hora's speed (above 1× is faster)", *(f"Against {x}" for x in COLORS)], lines),
+        _restart_sentence(tables),
     ]
     return "\n\n".join(filter(None, paragraphs))
 
 
 def draw_chart(tables: Tables, target: Path) -> None:
-    """Writes the chart, whose panels are stacked so that its text is legible on a phone."""
+    """Writes the chart, on a logarithmic scale. Each bar starts at the peer's speed."""
     from matplotlib.figure import Figure
+    from matplotlib.patches import Patch
 
-    panels = [
-        (case.title, row, [name for name in (*case.variants, *PEERS) if name in row.values])
-        for case, row in _steps(tables).items()
-        if case.is_charted
-    ]
-    legend = "Time of a step; light gray is the step without communication" if panels else ""
-    if restart := _restart(tables):
-        panels.append(("Time to resume a Trainer after a lost rank", restart, ["hora", "torchrun"]))
-    bars = [len(names) for *_, names in panels]
-    figure = Figure(figsize=(5, 0.3 + 0.42 * len(bars) + 0.25 * sum(bars)), layout="constrained")
-    figure.get_layout_engine().set(h_pad=0.07)
-    figure.suptitle(legend, size=10)
-    grid = figure.subplots(nrows=len(panels), squeeze=False, height_ratios=bars)
-    for axes, (title, row, names) in zip(grid.flat, panels, strict=True):
-        _draw_bars(axes, row, names)
-        axes.annotate(title, (0.02, 1.06), xycoords=("figure fraction", axes), weight="bold")
+    cases = measured_cases(tables)
+    figure = Figure(figsize=(6.4, 0.9 + 0.34 * len(cases)), layout="constrained")
+    axes = figure.subplots()
+    for line, (case, row) in enumerate(cases.items()):
+        peers = [peer for peer in COLORS if _column_of(peer, row) in row.values]
+        for index, peer in enumerate(peers):
+            column = _column_of(peer, row)
+            text = speed_text(row, case.variant, column)
+            speed = 1 if text == TIE else row.speed(case.variant, column)
+            position = line + 0.4 * (index - (len(peers) - 1) / 2)
+            axes.barh(position, speed - 1, height=0.38, left=1, color=COLORS[peer])
+            axes.annotate(
+                text,
+                (speed, position),
+                xytext=(3 if speed >= 1 else -3, 0),
+                textcoords="offset points",
+                ha="left" if speed >= 1 else "right",
+                va="center",
+                size=8,
+            )
+    axes.axvline(1, color="black", linewidth=0.8)
+    axes.set_xscale("log")
+    axes.use_sticky_edges = False  # leaves room for the labels on both sides of 1×
+    axes.margins(x=0.15)
+    low, high = axes.get_xlim()
+    axes.set_xticks([x for x in TICKS if low <= x <= high])
+    axes.xaxis.set_major_formatter("{x:g}×")
+    axes.set_xlabel("hora's speed (above 1× is faster)")
+    axes.set_yticks(range(len(cases)), [case.title for case in cases])
+    axes.set_ylim(len(cases) - 0.5, -0.5)
+    axes.tick_params(axis="y", length=0)
+    axes.spines["left"].set_visible(False)
+    legend = [Patch(color=color, label=f"Against {peer}") for peer, color in COLORS.items()]
+    axes.legend(handles=legend, loc="lower right", frameon=False)
     plot.save(figure, target)
-
-
-def _draw_bars(axes: Any, row: Row, names: list[str]) -> None:
-    totals = [row.values[name] for name in names]
-    colors = [plot.STYLES["hora"]["color"] if name in _BOTH else PEER_COLOR for name in names]
-    labels = []
-    for name, total in zip(names, totals, strict=True):
-        difference = row.difference("hora", name)
-        tie = ", ties with hora" if difference and difference.is_tie else ""
-        labels.append(f"{total:.{2 if NO_COMMUNICATION in row.values else 1}f} s{tie}")
-    axes.bar_label(axes.barh(names, totals, color=colors), labels, padding=3, size=9)
-    if local := row.values.get(NO_COMMUNICATION):
-        alone = [row.values.get(HOROVOD_ALONE, local) if x == "Horovod" else local for x in names]
-        axes.barh(names, list(map(min, alone, totals)), color=COMPUTATION_COLOR)
-    axes.set(xticks=[], xmargin=0.75)
-    axes.invert_yaxis()
-    axes.tick_params(length=0)
-    axes.spines["bottom"].set_visible(False)

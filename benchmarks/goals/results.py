@@ -51,16 +51,14 @@ class Row:
         """Returns the figure of ``name`` minus that of ``other``, if it has an interval."""
         return self.differences.get(name, {}).get(other)
 
-    @property
-    def date(self) -> str:
-        return self.run.partition(" ")[0]
+    def speed(self, name: str, other: str) -> float:
+        """Returns the time of ``other`` divided by that of ``name``, to two decimal places."""
+        return round(self.values[other] / self.values[name], 2)
 
     @property
     def origin(self) -> str:
-        """The release and the family of the processor, such as "0.5.0 on Intel Xeon"."""
-        run = re.sub(r"\((R|TM)\)", "", self.run)
-        match = re.search(r"\(hora (.+?)\), on \d+ cores \((.+?)(?: Processor| CPU| @|\))", run)
-        return " on ".join(match.groups()) if match else "of an unknown release"
+        """The release, the machine and the software, without the date and the commit."""
+        return re.sub(r"^.*? \((hora .+?)\),", r"\1", self.run)
 
 
 Tables = dict[str, dict[str, Row]]  # by table and case
@@ -141,11 +139,6 @@ def processor_model() -> str:
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
     return next(models, platform.machine())
-
-
-def processor_vendor() -> str:
-    """Returns the first word of the processor's name, such as "AMD" or "Intel"."""
-    return processor_model().split()[0].removesuffix("(R)")
 
 
 def describe_run() -> str:

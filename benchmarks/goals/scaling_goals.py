@@ -35,20 +35,18 @@ from benchmarks.goals.results import (
     OPTIMIZER,
     WITHOUT_TLS,
     format_size,
-    processor_vendor,
 )
 from benchmarks.goals.scaling_steps import SYNCHRONIZED, Gradients
 from benchmarks.goals.sentences import labeled_sentences
 from benchmarks.goals.step_timing import PAIRS, Schedule, Steps, start_job, start_jobs, time_steps
 from benchmarks.gpu.resnet import resnet50
 
-COMPARED = (*HORA_VARIANTS, DDP_ON_HORA, DDP_ON_GLOO, "Horovod")
 BASELINES = (NO_COMMUNICATION, HOROVOD_ALONE)  # of a model that really computes
 SLOW_LINK_SCHEDULE = Schedule(turns=8)
 CPU_BOUND_SCHEDULE = Schedule(turns=25, warmup_steps=3)
 # TCP's windows grow during the first steps, and shrink during the turns of the other libraries.
 # Reopening them takes several round trips, which matters only between distant hosts.
-DISTANT_SCHEDULE = Schedule(turns=6, warmup_steps=4, untimed_steps=1, pause_s=0.003)
+DISTANT_SCHEDULE = Schedule(turns=8, warmup_steps=4, untimed_steps=1, pause_s=0.003)
 QUICK_STEP_S = 0.05
 MAX_SLOWDOWN = 1.03
 # Emulated racks and distant hosts need more CPU time than two cores have. Their steps and their
@@ -110,9 +108,10 @@ def efficiencies(seconds: dict[str, float]) -> dict[str, float]:
     }
 
 
-def on_this_processor(case: str) -> str:
-    """Returns the name of a row that CPU time limits, which is saved once per vendor."""
-    return f"{case} ({processor_vendor()})"
+def compared(bench: Bench, *further: str) -> list[str]:
+    """Returns the libraries of a row. All variants of hora take part against an earlier version."""
+    variants = HORA_VARIANTS if bench.reference_python else ("hora",)
+    return list(dict.fromkeys([*variants, *further, DDP_ON_HORA, DDP_ON_GLOO, "Horovod"]))
 
 
 def record_steps(bench: Bench, case: str, steps: Steps, derived: Samples) -> Figures:
@@ -197,7 +196,7 @@ def scaling_on_switch(bench: Bench) -> None:
         with (
             bench.part(),
             emulated(bench, replace(SWITCH, hosts=hosts)) as network,
-            start_jobs(bench, network, COMPARED) as started,
+            start_jobs(bench, network, compared(bench)) as started,
         ):
             for case in cases:
                 seconds = measure_emulated(bench, started, case, rows[case], step_s)
@@ -212,12 +211,12 @@ def scaling_on_switch(bench: Bench) -> None:
 @goal("T2")
 def real_resnet_scaling(bench: Bench) -> None:
     """Scaling efficiency of a real ResNet-18 on two hosts with a link of 1 Gbit/s."""
-    case = on_this_processor("ResNet-18, 1 Gbit/s")
+    names = compared(bench, WITHOUT_TLS, *BASELINES)
     with (
         emulated(bench, Setup(hosts=2, mbit=1000)) as network,
-        start_jobs(bench, network, [*COMPARED, *BASELINES], divides_cores=True) as started,
+        start_jobs(bench, network, names, divides_cores=True) as started,
     ):
-        seconds = measure_real(bench, started, case, models.RESNET18)
+        seconds = measure_real(bench, started, "ResNet-18, 1 Gbit/s", models.RESNET18)
     check_peers(bench, seconds, "hora", must_win=True)
     check_against_gloo(bench, seconds, DDP_ON_HORA, 1 / 1.05)
 
@@ -234,7 +233,7 @@ def allreduce_cpu_time(bench: Bench) -> None:
             job.call(scaling_steps.prepare_allreduce, bench.size(ALLREDUCE_BYTES))
         steps = time_steps(bench, started, replace(CPU_BOUND_SCHEDULE, untimed_steps=1))
     cpu_s = Figures(steps.cpu_s, PAIRS)
-    case = on_this_processor(format_size(ALLREDUCE_BYTES))
+    case = format_size(ALLREDUCE_BYTES)
     bench.record("allreduce-cpu", case, cpu_s)
     bench.record("allreduce-time", case, Figures(steps.seconds, ()))
     check_against_gloo(bench, cpu_s, WITHOUT_TLS, 1.15)
@@ -323,7 +322,7 @@ def scaling_on_distant_hosts(bench: Bench) -> None:
         with (
             bench.part(),
             emulated(bench, setup) as network,
-            start_jobs(bench, network, [*COMPARED, SYNCHRONIZED]) as started,
+            start_jobs(bench, network, compared(bench, OPTIMIZER, SYNCHRONIZED)) as started,
         ):
             seconds = measure_emulated(
                 bench, started, case, model, step_s, schedule=DISTANT_SCHEDULE
@@ -338,7 +337,7 @@ def scaling_with_several_ranks_per_host(bench: Bench) -> None:
     """Scaling efficiency with several ranks per host, with emulated computation."""
     with (
         emulated(bench, replace(SWITCH, hosts=2)) as network,
-        start_jobs(bench, network, COMPARED, ranks_per_host=3) as started,
+        start_jobs(bench, network, compared(bench), ranks_per_host=3) as started,
     ):
         # As in T1, the backward pass lasts about as long as the transfer.
         seconds = measure_emulated(bench, started, f"{RESNET}, 2 hosts of 3 ranks", RESNET, 2 / 3)
@@ -350,7 +349,7 @@ def scaling_across_racks(bench: Bench) -> None:
     """Scaling efficiency across two racks, with emulated computation."""
     # The backward pass lasts about as long as the uplink needs to carry the gradients once.
     setup, step_s = slowed(bench, RACKS, 5 / 6)
-    with emulated(bench, setup) as network, start_jobs(bench, network, COMPARED) as started:
+    with emulated(bench, setup) as network, start_jobs(bench, network, compared(bench)) as started:
         seconds = measure_emulated(bench, started, f"{RESNET}, 2 racks of 4 hosts", RESNET, step_s)
     check_efficiency(bench, seconds, 95)
 
@@ -385,8 +384,8 @@ def compiled_model_scaling(bench: Bench) -> None:
 @goal("T11", FAST_LINK_ROWS)
 def scaling_on_fast_link(bench: Bench) -> None:
     """Real and emulated steps on two hosts with a link of 10 Gbit/s."""
-    rows = {on_this_processor(x): FAST_LINK_ROWS[x] for x in filter(bench.selects, FAST_LINK_ROWS)}
-    names = [*COMPARED, *(BASELINES if any(rows.values()) else ())]
+    rows = {x: FAST_LINK_ROWS[x] for x in filter(bench.selects, FAST_LINK_ROWS)}
+    names = compared(bench, WITHOUT_TLS, *(BASELINES if any(rows.values()) else ()))
     with (
         emulated(bench, Setup(hosts=2, mbit=10_000)) as network,
         start_jobs(bench, network, names, divides_cores=True) as started,

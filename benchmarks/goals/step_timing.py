@@ -63,8 +63,7 @@ LIBRARIES |= {EARLIER[name]: replace(LIBRARIES[name], is_reference=True) for nam
 _PEERS = (DDP_ON_GLOO, "Horovod", HOROVOD_ADJUSTED)
 # The libraries whose differences are recorded.
 PAIRS = [
-    *itertools.product((*HORA_VARIANTS, *EARLIER.values()), _PEERS),
-    (DDP_ON_HORA, DDP_ON_GLOO),
+    *itertools.product((*HORA_VARIANTS, *EARLIER.values(), DDP_ON_HORA), _PEERS),
     *itertools.product(("hora",), (OPTIMIZER, SYNCHRONIZED, DDP_ON_HORA)),
     *EARLIER.items(),
 ]

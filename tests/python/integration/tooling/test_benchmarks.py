@@ -22,7 +22,7 @@ from benchmarks.cluster.network import unavailable_reason
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import EARLIER
-from benchmarks.goals.scaling_goals import COMPARED, scaling_on_switch
+from benchmarks.goals.scaling_goals import compared, scaling_on_switch
 
 TIMEOUT_S = 300
 pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
@@ -110,7 +110,8 @@ def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypat
     with Bench(is_quick=True, reference_python=sys.executable) as bench:
         tables = bench.measure(scaling_on_switch, "ResNet-50").tables
     (traffic,) = (row.values for row in tables["step-traffic"].values())
-    assert not bench.has_failed and traffic.keys() == {*COMPARED, *EARLIER.values()} - {"Horovod"}
+    assert not bench.has_failed
+    assert traffic.keys() == {*compared(bench), *EARLIER.values()} - {"Horovod"}
     assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
 
 

@@ -28,13 +28,13 @@ from benchmarks.goals import (
     cluster_goals,
     collectives,
     gpu_goals,
+    host_goals,
     jobs,
     models,
     network_goals,
     overview,
     paired,
     peers,
-    plot,
     recovery_goals,
     report,
     results,
@@ -45,7 +45,7 @@ from benchmarks.goals import (
     training_steps,
     worker,
 )
-from benchmarks.goals.__main__ import GOALS, parse_arguments, save
+from benchmarks.goals.__main__ import GOALS, PUBLISHED, parse_arguments, save
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import Row, format_size
 from benchmarks.gpu.resnet import resnet50
@@ -125,21 +125,20 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     win = Row({"hora": 2e-6, "Gloo": 9e-3, "MPI": 8e-6})
     loss = Row({"hora": 2e-3, "MPI": 1e-3})
     tables = {"one-host": {"allreduce, 4 B": win, "broadcast, 1 MiB": loss}}
-    tables["switch"] = {"sum, CUBIC": win, "sum, BBR": win, "gather, BBR": loss}
+    tables["switch"] = {"sum, CUBIC": win, "gather, BBR": loss}
     steps = {"hora": 3.0, "AllReduce": 4.0, "no communication": 2.0, "Gloo": 6.0}
     steps["One process"] = 1.0
     tables["steps"] = {"`ShardedUpdate`, MLP": Row(steps)}
     results.save(path, tables, RUN.format("abc1234"))
     page = "".join(report.render(results.load(path)).values())
     assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× MPI |\n" in page
-    assert "| broadcast, 1 MiB | 2 ms | – | 1 ms | **0.50× MPI** |\n" in page
+    assert "| broadcast, 1 MiB | 2 ms | – | 1 ms | **0.50×** MPI |\n" in page
     assert "| MLP | 0.75× | 1.50× |" in page
     assert "| `ShardedUpdate`, MLP | 3,000 ms | 6,000 ms | 1,000 ms | 2.0× Gloo |" in page
-    assert "| sum |" in page and "| gather, BBR |" in page and "| sum, BBR |" not in page
-    assert f"- hora 0.2.0 on Chip: {RUN.partition(', on ')[2]}\n" in page and "abc1234" not in page
+    assert "| sum |" in page and "| gather, BBR |" in page
+    assert "Measured with hora 0.2.0 on 2 cores (Chip) with PyTorch 2.13.0.\n" in page
+    assert "abc1234" not in page
     assert "| Generation |" not in page
-    plot.draw(results.load(path), tmp_path / "plot.svg")
-    assert all(x in (tmp_path / "plot.svg").read_text() for x in (">broadcast, 1 MiB<", ">MPI<"))
 
 
 @pytest.mark.parametrize(
@@ -169,7 +168,7 @@ def test_publishing_saves_only_the_tables_that_a_page_shows(step_seconds, monkey
     bench = Bench()
     bench.on_record = lambda tables: save(args, "T9", RUN, tables)
     bench.measure(GOALS["T9"])
-    assert results.load(published).keys() == {"step-time", "efficiency"}
+    assert results.load(published).keys() == {"step-time"}
     assert results.load(args.output).keys() >= {"step-time", "step-cpu", "step-traffic"}
 
 
@@ -183,106 +182,72 @@ def test_list_of_published_tables_matches_the_pages():
 def test_table_that_needs_further_rows_is_left_out_until_it_has_them():
     row = Row({"hora": 1.0})
     assert report.compression({"sent per host": row}) == ""
-    assert report.horovod_script({"horovod-script": {"step": row}}) == ""
 
 
 def test_pages_show_horovod_beside_hora():
     times = {"hora": 1.0, "Horovod": 2.5}
     tables = {"one-host": {"allreduce, 1 MiB": Row(times | {"Gloo": 3.0})}}
-    tables["efficiency"] = {"BERT": Row({"hora": 96.04, "Horovod": 84, "DDP on Gloo": 85}, "%")}
-    tables["horovod-script"] = {
-        "step": Row(times),
-        "no communication": Row(dict.fromkeys(times, 0.5)),
-    }
     page = "".join(report.render(tables).values())
     assert "| allreduce, 1 MiB | 1,000 ms | 3,000 ms | 2,500 ms | 2.5× Horovod |" in page
-    assert "| BERT | 96% | 84% | 85% |\n" in page
-    assert "| hora | 1.00 s | 0.50 s |\n| Horovod | 2.50 s | 0.50 s |" in page
 
 
 @pytest.mark.parametrize(
-    ("own", "score", "cell"),
+    ("own", "speed", "difference"),
     [
-        (0.9, "faster", "10.0 ± 0.0% shorter"),
-        (1.0, "tied", "tie (+0.0 ± 0.0%)"),
-        (1.2, "slower", "**20.0 ± 0.0% longer**"),
+        (0.8, "1.2×", "20.0 ± 0.0% shorter"),
+        (1.0, "tie", "tie (+0.0 ± 0.0%)"),
+        (1.25, "**0.80×**", "**25.0 ± 0.0% longer**"),
     ],
 )
-def test_readme_and_chart_follow_the_results(step_seconds, tmp_path, own, score, cell):
-    step_seconds |= {"hora": own, "Horovod": 2.0}
-    goals = {"T1": "ResNet-50, 4", "T2": "", "T9": "", "T11": ""}
-    tables = saved(tmp_path, *(Bench().measure(GOALS[x], row) for x, row in goals.items()))
+def test_readme_and_chart_follow_the_results(step_seconds, tmp_path, own, speed, difference):
+    step_seconds |= {"hora": own, "hora without TLS": 0.5, "Horovod": 3 * own}
+    tables = saved(tmp_path, Bench().measure(GOALS["T11"], "ResNet-18"))
     pages = report.render(tables)
-    for cases in ("3 of 3 real cases", "3 of 3 simulated cases"):
-        assert f"Against DDP on Gloo, hora is {score} in {cases}." in pages[report.README]
-        assert f"Against Horovod, hora is faster in {cases}." in pages[report.README]
-    assert f"| Real ResNet-18, 2 hosts, 10 Gbit/s | {cell} |" in pages[report.README]
-    case = scaling_goals.on_this_processor("ResNet-18, 10 Gbit/s")
-    assert f"| {case} | 1,000 ms | {cell} |" in pages[report.PAGE]
+    assert f"| ResNet-18 step, 10 Gbit/s | {speed} | 3.0× |" in pages[report.README]
+    assert "| … without encryption | 2.0× |" in pages[report.README]
+    assert f" ms | {difference} | 66.7 ± 0.0% shorter |" in pages[report.PAGE]
+    assert "| … without TLS |  | 500 ms | 50.0 ± 0.0% shorter |" in pages[report.PAGE]
     overview.draw_chart(tables, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text()
-    assert f">{own:.2f} s<" in chart and ("ties with hora" in chart) == (own == 1)
-    setups = [call.args[1] for call in scaling_goals.emulated.call_args_list]
-    assert [x.mbit or x.uplink_mbit for x in setups] == [500, 1000, 133, 10_000]
-    assert all(rate in chart for rate in ("500 Mbit/s", "133 Mbit/s", "10 Gbit/s"))
+    assert f">{speed.strip('*')}<" in chart and ">ResNet-18 step, 10 Gbit/s<" in chart
+
+
+def test_readme_shows_all_of_its_cases():
+    tables = results.load(results.path_of("comparisons"))
+    assert tuple(overview.measured_cases(tables)) == overview.CASES
+    assert all(f">{case.title}<" in overview.CHART.read_text() for case in overview.CASES)
 
 
 @pytest.mark.parametrize(
-    ("times", "sentence", "cell"),
+    ("times", "seconds", "cell"),
     [
-        (
-            "1.9 2.0 2.1",
-            "2.0 s, 4.0 times as fast as torchrun",
-            "| 2.0 s | 8.0 s | 4.0× torchrun |",
-        ),
-        ("5.0 7.0 9.0", "7.0 s, which is a tie with torchrun", "| tie with torchrun |"),
-        ("15 16 17", "16.0 s, which is 2.0 times as long", "| **0.50× torchrun** |"),
+        ("1.9 2.0 2.1", "2.0 s", "4.0× torchrun"),
+        ("5.0 7.0 9.0", "7.0 s", "tie with torchrun"),
+        ("15 16 17", "16.0 s", "**0.50×** torchrun"),
     ],
 )
-def test_restart_sentence_follows_the_results(monkeypatch, times, sentence, cell):
+def test_restart_sentence_follows_the_results(monkeypatch, times, seconds, cell):
     output = f"(median of {times})\n(median of 8 8 8)"
     monkeypatch.setattr(recovery_goals, "run_program", lambda *_, **__: output)
     monkeypatch.setattr(peers, "python_path", mock.Mock())
     pages = report.render(Bench().measure(GOALS["R2"], overview.RESTART_CASE).tables)
-    assert sentence in pages[report.README] and cell in pages[report.PAGE]
+    assert f"in {seconds} under `horarun`, and in 8.0 s under torchrun" in pages[report.README]
+    assert f"| {seconds} | 8.0 s | {cell} |" in pages[report.PAGE]
 
 
-@pytest.mark.parametrize(
-    ("seconds", "score"),
-    [
-        ({"T2": 1.2}, "slower in 1 of 1 real case"),
-        ({"T2": 1.2, "T11": 0.9}, "faster in 2 of 3 real cases and slower in 1"),
-        (
-            {"T1": 0.9, "T9": 1.0, "T11": 1.2},
-            "faster in 1 of 3 simulated cases, tied in 1 and slower in 1",
-        ),
-    ],
-)
-def test_readme_counts_each_verdict(step_seconds, tmp_path, seconds, score):
-    measured = []
-    for goal, own in seconds.items():
-        step_seconds["hora"] = own
-        measured.append(Bench().measure(GOALS[goal], ""))
-    summary = overview.summary(saved(tmp_path, *measured))
-    assert f"Against DDP on Gloo, hora is {score}." in summary
-    assert "simulated" not in summary.split("**")[1]  # the bold sentences
+def test_published_figures_are_of_one_release_and_one_machine():
+    suites = [results.load(results.path_of(name)) for name in ("comparisons", "algorithms")]
+    origins = {row.origin for each in suites for rows in each.values() for row in rows.values()}
+    assert len(origins) == 1, "measure all tables again: make bench"
 
 
-def test_readme_shows_no_row_without_an_interval():
-    row = Row({"hora": 1.0, "DDP on Gloo": 2.0, "torchrun": 2.0})
-    tables = {"step-time": {"ResNet-18, 10 Gbit/s": row}, "restarts": {overview.RESTART_CASE: row}}
-    assert overview.summary(tables) == ""
-
-
-def test_tables_name_the_release_and_the_processor_of_each_row(monkeypatch):
-    monkeypatch.setattr(results, "processor_model", lambda: "Intel(R) Xeon(R) Processor @ 2.00GHz")
-    monkeypatch.setattr(results, "release", lambda: "0.3.0+")
-    old, new = (Row({"hora": 90}, "%", run) for run in (RUN, results.describe_run()))
-    assert report.efficiency({"efficiency": {"a": old}}).endswith("with hora 0.2.0 on Chip.")
-    assert report.efficiency({"efficiency": {"a": old, "b": new}}).splitlines()[2:] == [
-        "| a | 90% | 0.2.0 on Chip |",
-        "| b | 90% | 0.3.0+ on Intel Xeon |",
-    ]
+def test_publishing_measures_the_published_rows_without_an_earlier_version(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["goals", "--publish"])
+    monkeypatch.setattr(peers, "build_reference", mock.Mock(return_value="python"))
+    args = parse_arguments()
+    assert args.goals == PUBLISHED
+    assert host_goals.reference_python(Bench(omitted=args.omit)) == ""
+    assert host_goals.reference_python(Bench()) == "python"
 
 
 def test_cpu_time_gives_the_rate_of_one_thread(step_seconds):
@@ -301,7 +266,7 @@ def test_only_selected_rows_and_libraries_run_and_each_row_is_saved_at_once(step
         bench.measure(GOALS["T1"], "BERT, 6")
     assert list(bench.on_record.call_args.args[0]["step-time"]) == ["Simulated BERT, 6 hosts"]
     started = [call.args[2] for call in step_timing.start_job.call_args_list]
-    assert started == [*results.HORA_VARIANTS, "DDP on Gloo"]
+    assert started == ["hora", "DDP on Gloo"]
 
 
 @pytest.mark.parametrize("name", results.HORA_VARIANTS)
@@ -316,7 +281,8 @@ def test_variant_must_lose_nothing_against_the_earlier_version(step_seconds, nam
     [([], ["earlier hora", "earlier DistributedOptimizer"]), (["earlier hora"], [])],
 )
 def test_earlier_version_runs_only_the_variants_that_run(step_seconds, omitted, earlier):
-    others = [name for name in scaling_goals.COMPARED if name not in ("hora", results.OPTIMIZER)]
+    others = [name for name in step_timing.LIBRARIES if "earlier" not in name]
+    others = [name for name in others if name not in ("hora", results.OPTIMIZER)]
     Bench(reference_python="python", omitted=others + omitted).measure(GOALS["T9"])
     started = [call.args[2] for call in step_timing.start_job.call_args_list]
     assert started == ["hora", results.OPTIMIZER, *earlier]
@@ -382,12 +348,10 @@ def test_compiled_model_is_compared_with_its_compiled_step_without_communication
     step_seconds["`torch.compile(model)`, no communication"] = 0.8
     outcome = Bench().measure(GOALS["T10"])
     assert outcome.status == "MISSED"
-    assert [
-        line.partition(" tie")[0] for line in report.compiled(outcome.tables).splitlines()[2:5]
-    ] == [
-        "| Eager | 1.20 s (83%) | 1.20 s (83%) | 1.00 s |",
-        "| `torch.compile(model)` | 1.00 s (80%) | 1.00 s (80%) | 0.80 s |",
-        '| `torch.compile(model, backend="hora")` | 1.00 s (80%) | 1.00 s (80%) | 0.80 s |',
+    assert report.compiled(outcome.tables).splitlines()[2:] == [
+        "| Eager | 1,000 ms | 1,200 ms | tie (+0.0 ± 0.0%) |",
+        "| `torch.compile(model)` | 800 ms | 1,000 ms | tie (+0.0 ± 0.0%) |",
+        '| `torch.compile(model, backend="hora")` | 800 ms | 1,000 ms | tie (+0.0 ± 0.0%) |',
     ]
 
 
@@ -402,8 +366,9 @@ def test_every_network_and_the_tied_embeddings_reach_the_page(step_seconds, monk
     for name in ("T7", "T8", "T9", "N8"):
         results.save(path, Bench().measure(GOALS[name]).tables, RUN.format("abc1234"))
     page = report.render(results.load(path))[report.PAGE]
-    for cells in ("(40 ms) | 90% |", "2 hosts of 3 ranks | 22.2% |", "racks of 4 hosts | 83.3% |"):
-        assert cells in page
+    for cells in ("(40 ms) | 2,700 ms", "of 3 ranks | 667 ms", "racks of 4 hosts | 2,500 ms"):
+        assert f"{cells} | 3,000 ms |" in page
+    assert "| … with `DistributedOptimizer` |  | 1,000 ms |" in page
     assert "| Racks | 12.3 s | 24.6 s | 2.0× Gloo |" in page
     runs["hora"]["loss"] = 3.1
     assert Bench().measure(GOALS["N8"]).status == "FAILED"
@@ -552,9 +517,8 @@ def test_efficiency_is_relative_to_the_step_of_the_same_pytorch(step_seconds):
     assert row.values == pytest.approx(
         {"hora": 90, "DDP on hora": 90, "DDP on Gloo": 50, "Horovod": 75}
     )
-    text = report.step_differences(outcome.tables, "Horovod")
-    assert ") | 800 ms | **25.0 ± 0.0% longer** |" in text
-    assert "), adjusted | 1,100 ms | 9.1 ± 0.0% shorter |" in text
+    cells = "| 900 ms (600 ms) | 1,000 ms | 44.4 ± 0.0% shorter | **25.0 ± 0.0% longer** |"
+    assert cells in report.step_times(outcome.tables)
     assert outcome.status == "holds"
 
 
