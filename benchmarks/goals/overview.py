@@ -11,7 +11,7 @@ from benchmarks.goals.results import DDP_ON_GLOO, DDP_ON_HORA, ROOT, WITHOUT_TLS
 
 CHART = ROOT / "docs" / "overview-results.svg"
 RESTART_CASE = "Hugging Face `Trainer`, lost rank"
-COLORS = {"Gloo": "#e69f00", "Horovod": "#0072b2"}  # of the bars, by peer
+COLORS = {"Gloo": "#d55e00", "Horovod": "#0072b2"}  # of the bars, by peer
 TICKS = (0.25, 0.5, 1, 2, 5, 10, 20)
 
 
@@ -25,23 +25,21 @@ class Case:
     variant: str = "hora"
 
 
+_RACKS = "Simulated ResNet-50, 2 racks of 4 hosts"
+_DISTANT = "DDP step, 3 MB, 16 hosts, CUBIC"
 CASES = (
     Case("Allreduce of 12 KB, two hosts", "two-hosts", "12 KB, unlimited link, TLS"),
     Case("Allreduce of 64 MiB, one host", "one-host", "allreduce, 64 MiB"),
-    Case("Allreduce of 25 MB, two hosts", "two-hosts", "25 MB, unlimited link, TLS"),
-    Case("FSDP2 step, 28 MB, one host", "steps", "FSDP2, 28 MB MLP"),
-    Case("DDP step, 3 MB, 16 distant hosts †", "distant", "DDP step, 3 MB, 16 hosts, CUBIC"),
-    Case(
-        "Simulated ResNet-50 step, two racks",
-        "step-time",
-        "Simulated ResNet-50, 2 racks of 4 hosts",
-    ),
+    Case("Small DDP step, 16 distant hosts †", "distant", _DISTANT),
+    Case("Simulated ResNet-50 step, two racks", "step-time", _RACKS),
+    Case("MLP step, one host", "steps", "`wrap_optimizer`, 28 MB MLP"),
     Case("ResNet-18 step, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s"),
     Case("ResNet-18 step, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s"),
     Case("… without encryption", "step-time", "ResNet-18, 10 Gbit/s", WITHOUT_TLS),
     Case("… with DDP †", "step-time", "ResNet-18, 10 Gbit/s", DDP_ON_HORA),
     Case("Transformer step, 10 Gbit/s", "step-time", "Transformer, 10 Gbit/s"),
     Case("Simulated ResNet-50 step, 10 Gbit/s", "step-time", "Simulated ResNet-50, 10 Gbit/s"),
+    Case("Allreduce of 25 MB, two hosts", "two-hosts", "25 MB, unlimited link, TLS"),
 )
 TABLES = {case.table for case in CASES}  # those of the chart
 
@@ -105,6 +103,7 @@ def draw_chart(tables: Tables, target: Path) -> None:
                 ha="left" if speed >= 1 else "right",
                 va="center",
                 size=8,
+                color=COLORS[peer] if text == TIE else "black",  # a tie has no bar
             )
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set_xscale("log")

@@ -152,14 +152,14 @@ def allreduce_cpu(tables: Tables) -> str:
 
 
 def sharded_update(tables: Tables) -> str:
-    """Returns the time of a step with ``ShardedUpdate`` as a fraction of two other steps."""
+    """Returns the speed of a step with ``ShardedUpdate`` against two other steps."""
     baselines = {"AllReduce": "`AllReduce()`", "no communication": "No communication"}
     lines = []
     for case, row in tables.get("steps", {}).items():
         if baselines.keys() <= row.values.keys():
-            ratios = (f"{row.values['hora'] / row.values[name]:.2f}×" for name in baselines)
-            lines.append([case.removeprefix("`ShardedUpdate`, "), *ratios])
-    return table(["Time of `ShardedUpdate` relative to", *baselines.values()], lines)
+            speeds = (speed_cell(row, "hora", name) for name in baselines)
+            lines.append([case.removeprefix("`ShardedUpdate`, "), *speeds])
+    return table(["Speed of `ShardedUpdate` against", *baselines.values()], lines)
 
 
 def compression(rows: dict[str, Row]) -> str:

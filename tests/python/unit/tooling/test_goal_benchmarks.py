@@ -133,7 +133,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     page = "".join(report.render(results.load(path)).values())
     assert "| allreduce, 4 B | 2 µs | 9 ms | 8 µs | 4.0× MPI |\n" in page
     assert "| broadcast, 1 MiB | 2 ms | – | 1 ms | **0.50×** MPI |\n" in page
-    assert "| MLP | 0.75× | 1.50× |" in page
+    assert "| MLP | 1.3× | **0.67×** |" in page
     assert "| `ShardedUpdate`, MLP | 3,000 ms | 6,000 ms | 1,000 ms | 2.0× Gloo |" in page
     assert "| sum |" in page and "| gather, BBR |" in page
     assert "Measured with hora 0.2.0 on 2 cores (Chip) with PyTorch 2.13.0.\n" in page
