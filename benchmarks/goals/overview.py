@@ -28,10 +28,10 @@ class Case:
 _RACKS = "Simulated ResNet-50, 2 racks of 4 hosts"
 _DISTANT = "DDP step, 3 MB, 16 hosts, CUBIC"
 CASES = (
-    Case("Allreduce of 12 KB, two hosts", "two-hosts", "12 KB, unlimited link, TLS"),
+    Case("Allreduce of 12 KB, fast link, encrypted", "two-hosts", "12 KB, unlimited link, TLS"),
     Case("Allreduce of 64 MiB, one host", "one-host", "allreduce, 64 MiB"),
     Case("Small DDP step, 16 distant hosts †", "distant", _DISTANT),
-    Case("Simulated ResNet-50 step, two racks", "step-time", _RACKS),
+    Case("Simulated ResNet-50 step, slow rack uplink", "step-time", _RACKS),
     Case("MLP step, one host", "steps", "`wrap_optimizer`, 28 MB MLP"),
     Case("ResNet-18 step, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s"),
     Case("ResNet-18 step, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s"),
@@ -39,7 +39,7 @@ CASES = (
     Case("… with DDP †", "step-time", "ResNet-18, 10 Gbit/s", DDP_ON_HORA),
     Case("Transformer step, 10 Gbit/s", "step-time", "Transformer, 10 Gbit/s"),
     Case("Simulated ResNet-50 step, 10 Gbit/s", "step-time", "Simulated ResNet-50, 10 Gbit/s"),
-    Case("Allreduce of 25 MB, two hosts", "two-hosts", "25 MB, unlimited link, TLS"),
+    Case("Allreduce of 25 MB, fast link, encrypted", "two-hosts", "25 MB, unlimited link, TLS"),
 )
 TABLES = {case.table for case in CASES}  # those of the chart
 

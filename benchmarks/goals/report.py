@@ -50,7 +50,7 @@ COLLECTIVE_TABLES = {
     "racks": "Racks, 16 MiB",
     "distant": "Distant, 4 MiB, in round trips",
     "first-calls": "13 distant hosts, 4 MiB, in round trips",
-    "after-pause": "Distant, after a pause, in round trips",
+    "after-pause": "Distant, 4 MiB, after a pause, in round trips",
     "small-distant": "Distant, 8 hosts, in round trips",
     "two-hosts": "Allreduce",
     "one-host": "Collective",
