@@ -3,6 +3,22 @@
 #include "hora/collectives/hierarchical/partition.h"
 
 namespace hora {
+namespace {
+
+// Runs an in-place allgather as one broadcast from each rank.
+Status BroadcastEachBlock(CollectiveBackend& backend, const CollectiveCall& gather) {
+  for (int root = 0; root < gather.size; ++root) {
+    const ByteStream& block = gather.outputs[static_cast<std::size_t>(root)];
+    CollectiveCall call = MakeSubCall(gather, OpKind::kBroadcast, gather.size);
+    call.params.root_rank = root;
+    call.bytes_per_rank = {block.size()};
+    call.inputs = call.outputs = {block};
+    if (Status status = backend.Execute(call); !status.ok()) return status;
+  }
+  return Status::Ok();
+}
+
+}  // namespace
 
 // Allgathers the host's blocks locally. Column l then exchanges part l of them with the other
 // hosts, and a second local allgather distributes the remote parts. All stages work in the outputs.
@@ -85,7 +101,10 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
         gather.bytes_per_rank.push_back(gather.outputs.back().size());
       }
       gather.inputs = {gather.outputs[static_cast<std::size_t>(local_)]};
-      status = inside_->Execute(gather);
+      // NCCL packs a fused broadcast in chunks, but a fused allgather whole, which would leave a
+      // fusion buffer that is larger than the batch.
+      const bool is_packed = call.fused && call.params.device.type != DeviceType::kCpu;
+      status = is_packed ? BroadcastEachBlock(*inside_, gather) : inside_->Execute(gather);
     }
     if (!status.ok()) return status;
   }
