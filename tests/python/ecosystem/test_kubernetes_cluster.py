@@ -171,10 +171,11 @@ def test_mpijob_starts_its_ranks_without_root(generate, tmp_path):
 
     def start(host, template):
         (folder / host).write_text(template["metadata"]["annotations"]["passwd"])
-        command = template["spec"]["containers"][0]["command"]
-        argv = [argument.replace("/etc/mpi", f"{folder}/mpi") for argument in command]
+        (container,) = template["spec"]["containers"]
+        argv = [argument.replace("/etc/mpi", f"{folder}/mpi") for argument in container["command"]]
         script = f'mount --bind {folder / host} /etc/passwd && exec {AS_USER} "$@"'
-        variables = {"PATH": f"{folder}:/usr/bin:/bin", "HOME": "/"}
+        variables = {item["name"]: item.get("value", "") for item in container["env"]}
+        variables |= {"PATH": f"{folder}:/usr/bin:/bin", "HOME": "/"}
         return hosts.start(host, ["env", f"-C{folder}", "sh", "-c", script, "sh", *argv], variables)
 
     with tempfile.TemporaryDirectory() as name, Hosts(2, tmp_path) as hosts:
