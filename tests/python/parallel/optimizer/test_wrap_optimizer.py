@@ -655,6 +655,7 @@ def test_correct_use_of_assigned_gradients_does_not_warn(hvd, case):
 
 @CPU
 @pytest.mark.torch_version
+@pytest.mark.skipif(torch.__version__ < "2.7", reason="PyTorch's own clipping breaks the graph")
 def test_clipping_compiles_without_a_graph_break(hvd):
     run = Run(hvd, {})
     run.train(run.optimizer())
