@@ -41,7 +41,6 @@ CASES = (
     Case("Simulated ResNet-50 step, 10 Gbit/s", "step-time", "Simulated ResNet-50, 10 Gbit/s"),
     Case("Allreduce of 25 MB, fast link, encrypted", "two-hosts", "25 MB, unlimited link, TLS"),
 )
-TABLES = {case.table for case in CASES}  # those of the chart
 
 
 def measured_cases(tables: Tables) -> dict[Case, Row]:

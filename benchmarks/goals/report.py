@@ -239,7 +239,7 @@ def render(tables: Tables) -> dict[Path, str]:
     return pages
 
 
-def publish(changed: Container[str] = overview.TABLES) -> None:
+def publish(changed: Container[str] = TABLES) -> None:
     """Updates the pages from the saved figures, and the chart if it shows a ``changed`` table."""
     tables = load(path_of("comparisons"))
     for path, text in render(tables).items():
