@@ -349,6 +349,22 @@ def test_bucket_follows_the_streams_of_all_its_gradients(hvd):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.depends_on_backend
+def test_step_follows_a_bucket_that_ends_after_it_has_released_others(hvd):
+    """The engine recycles CUDA events, so the last bucket can get the event of an earlier one.
+
+    Between hosts with TLS, buckets of this size are slow enough for that in many of the steps.
+    """
+    model = nn.ParameterList(torch.ones(1 << 19, device="cuda") for _ in range(3))
+    optimizer = wrap(hvd, model, layers_per_bucket=1)
+    for _ in range(24):
+        optimizer.zero_grad()
+        backward_of_rank(hvd, model.parameters())
+        optimizer.step()
+    assert_averaged(hvd, model.parameters())
+
+
+@pytest.mark.ranks(2)
 def test_buckets_start_during_a_backward_pass_through_sync_batch_norm(hvd, simulator):
     """The calls of PyTorch's own SyncBatchNorm would delay the buckets until the GPU is idle."""
     model = nn.Sequential(*layers(3), hvd.SyncBatchNorm(WIDTH).cuda())

@@ -199,7 +199,7 @@ py::dict GradientSender::Deliver(const std::optional<Indices>& indices) {
   py::list reduced;
   py::list cloned;
   py::list clones;
-  DeviceEvent followed;
+  EventPool::Lease followed;
   // The last parameters are usually sent first, and get their results while others are in flight.
   for (std::size_t left = indices ? indices->size() : slots_.size(); left > 0; --left) {
     const std::size_t index = indices ? (*indices)[left - 1] : left - 1;
@@ -227,7 +227,7 @@ py::dict GradientSender::Deliver(const std::optional<Indices>& indices) {
 }
 
 void GradientSender::Discard(const Indices& indices) {
-  DeviceEvent followed;
+  EventPool::Lease followed;
   for (const std::size_t index : indices) {
     Slot& slot = slots_.at(index);
     Wait(slot, followed);
@@ -389,7 +389,7 @@ void GradientSender::JoinHookStreams(Overlap overlap) {
 }
 
 // `followed` is an event that the stream already waits for: the gradients of a batch share one.
-void GradientSender::Wait(Slot& slot, DeviceEvent& followed) {
+void GradientSender::Wait(Slot& slot, EventPool::Lease& followed) {
   if (!slot.handle) return;
   WaitUntilDone(*slot.set, slot.handle->handle());
   followed = slot.handle->FollowOnStream(followed);

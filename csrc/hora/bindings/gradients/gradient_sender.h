@@ -137,7 +137,7 @@ class GradientSender {
   std::vector<Flight> Prepare(std::span<const std::size_t> indices, Overlap overlap);
   void Multiply(std::vector<Flight>& flights) const;
   void JoinHookStreams(Overlap overlap);
-  static void Wait(Slot& slot, DeviceEvent& followed);
+  static void Wait(Slot& slot, EventPool::Lease& followed);
   static void EndFlight(Slot& slot, State state);
 
   const std::shared_ptr<GradientRecords> records_;

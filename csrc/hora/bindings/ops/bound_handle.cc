@@ -157,12 +157,12 @@ void BoundHandle::Wait(std::optional<double> timeout_seconds) {
 // PyTorch's allocator assumes that a tensor is used only on the submitting stream, and reuses a
 // freed tensor's memory for later work on that stream. The tensors therefore stay referenced until
 // the submitting stream waits for the operation.
-DeviceEvent BoundHandle::FollowOnStream(DeviceEvent known) {
-  if (device_ == nullptr) return {};
+EventPool::Lease BoundHandle::FollowOnStream(const EventPool::Lease& known) {
+  if (device_ == nullptr) return nullptr;
   const EventPool::Lease& event = handle_->outcome().on_device;
   const Result<StreamSync::Order> order = device_->Follow(event, known);
   if (!order) Raise(handle_->status().ok() ? order.error() : handle_->status());
-  if (!input_) return event == nullptr ? DeviceEvent{} : *event;  // already released
+  if (!input_) return event;  // already released
   if (*order == StreamSync::Order::kElsewhere) {
     RecordOnStream(input_);
     if (!output_.is(input_)) RecordOnStream(output_);
@@ -170,7 +170,7 @@ DeviceEvent BoundHandle::FollowOnStream(DeviceEvent known) {
   if (!device_->is_followed() || InUseUntilShutdown(*handle_)) {
     Orphans().push_back({handle_, input_, output_, device_});
   }
-  return event == nullptr ? DeviceEvent{} : *event;
+  return event;
 }
 
 }  // namespace hora::bindings

@@ -56,7 +56,7 @@ class BoundHandle {
 
   // Makes the current stream wait for the operation, whose handle must be done. Returns the
   // operation's event, or null on the CPU. `known` is an event that the stream already waits for.
-  DeviceEvent FollowOnStream(DeviceEvent known = {});
+  EventPool::Lease FollowOnStream(const EventPool::Lease& known = nullptr);
 
  private:
   std::shared_ptr<ProcessSet> set_;

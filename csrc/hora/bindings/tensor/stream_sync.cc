@@ -46,9 +46,10 @@ Result<std::shared_ptr<StreamSync>> StreamSync::Begin(DeviceContext& device, int
   return std::make_shared<StreamSync>(std::move(*runtime), index, query, stream);
 }
 
-Result<StreamSync::Order> StreamSync::Follow(const EventPool::Lease& event, DeviceEvent known) {
+Result<StreamSync::Order> StreamSync::Follow(const EventPool::Lease& event,
+                                             const EventPool::Lease& known) {
   const DeviceStream current = stream_now();
-  if (event != nullptr && !(*event == known)) {
+  if (event != nullptr && event != known) {
     constexpr std::string_view kNotFromOutside =
         "a graph cannot wait for an operation outside of it. Wait before the capture, or after it";
     Status status = CheckNotCapturing(*runtime_, current, kNotFromOutside);

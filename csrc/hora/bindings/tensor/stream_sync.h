@@ -27,8 +27,9 @@ class StreamSync {
 
   enum class Order { kOnSubmitter, kElsewhere };
   // Makes the current stream wait for `event`, unless `event` is null or equals `known`, an event
-  // that the stream already waits for. Fails with kInvalidArgument during graph capture.
-  Result<Order> Follow(const EventPool::Lease& event, DeviceEvent known = {});
+  // that the stream already waits for. `known` is a lease, because the pool gives a released event
+  // to another operation. Fails with kInvalidArgument during graph capture.
+  Result<Order> Follow(const EventPool::Lease& event, const EventPool::Lease& known = nullptr);
   // Returns true once Follow has been called on the submitting stream.
   bool is_followed() const { return is_followed_; }
 
