@@ -136,7 +136,6 @@ NAMES = {
         "torch.cuda": "_sleep",
         "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",
         "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
-        "torch.nn.utils.clip_grad": "_group_tensors_by_device_and_dtype",
         "torch.optim.Optimizer()": """
             _optimizer_load_state_dict_post_hooks _optimizer_load_state_dict_pre_hooks
             _optimizer_state_dict_post_hooks _optimizer_state_dict_pre_hooks

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import pickle
+import sys
 import threading
 import weakref
 from contextlib import nullcontext
@@ -616,24 +617,28 @@ def assign_gradients(run, step):
         parameter.grad = gradient
 
 
-@SEVERAL
-@pytest.mark.torch_version
-@pytest.mark.parametrize("follows_pass", [False, True])
-@pytest.mark.parametrize("clip", [nn.utils.clip_grad_norm_, nn.utils.clip_grad_value_])
-def test_clipping_assigned_gradients_warns(hvd, clip, follows_pass):
+@pytest.mark.once
+def test_clipping_runs_no_code_of_hora(hvd):
+    """BertAdam clips each tensor separately, and another thread may clip an unrelated model."""
     run = Run(hvd, {})
-    optimizer = run.optimizer()
-    if follows_pass:
-        run.loss(0).backward()
-    assign_gradients(run, 1)
-    clip(run.model.parameters(), 1e-3)
-    with pytest.warns(RuntimeWarning, match=r"had assigned .* optimizer.synchronize\(\) first$"):
-        optimizer.step()
+    _optimizer = run.optimizer()
+    assign_gradients(run, 0)
+    gc.collect()  # the finalizers of earlier tests must not run below
+    modules, previous = set(), sys.getprofile()
+    sys.setprofile(lambda frame, *_: modules.add(frame.f_globals.get("__name__", "")))
+    try:
+        for parameter in run.model.parameters():
+            nn.utils.clip_grad_norm_(parameter, 1e-3)
+            nn.utils.clip_grad_value_(parameter, 1e-3)
+    finally:
+        sys.setprofile(previous)
+    assert "torch.nn.utils.clip_grad" in modules
+    assert [name for name in modules if name.startswith("hora.")] == []
 
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("case", ["synchronize", "own average", "no effect", "discarded"])
-def test_correct_use_of_assigned_gradients_does_not_warn(hvd, case):
+def test_clipping_assigned_gradients_matches_one_process(hvd, case):
     def loop(run):
         optimizer = run.optimizer()
         for step in range(2):
@@ -651,17 +656,6 @@ def test_correct_use_of_assigned_gradients_does_not_warn(hvd, case):
             optimizer.step()
 
     compare(hvd, loop)
-
-
-@CPU
-@pytest.mark.torch_version
-@pytest.mark.skipif(torch.__version__ < "2.7", reason="PyTorch's own clipping breaks the graph")
-def test_clipping_compiles_without_a_graph_break(hvd):
-    run = Run(hvd, {})
-    run.train(run.optimizer())
-    clip = torch.compile(nn.utils.clip_grad_norm_, backend="eager", fullgraph=True)
-    clip(list(run.model.parameters()), 0.01)
-    assert_close(nn.utils.get_total_norm(gradients(run.model)).item(), 0.01, atol=1e-5, rtol=0)
 
 
 @SEVERAL

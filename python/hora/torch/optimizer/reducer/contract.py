@@ -15,7 +15,6 @@ class Contract:
     may_undo_reductions: bool  # the residuals stay revocable until the script applies the result
     shares_parameters: bool  # another optimizer of this kind may hold some of the parameters
     reports_memory_shortage: bool  # all ranks raise if one lacks the memory for the reduction
-    watches_clipping: bool  # clipping gradients that the script has assigned causes a warning
 
 
 REDUCES_IN_STEP = Contract(
@@ -25,7 +24,6 @@ REDUCES_IN_STEP = Contract(
     may_undo_reductions=False,
     shares_parameters=False,
     reports_memory_shortage=False,
-    watches_clipping=False,
 )
 REDUCES_IN_BACKWARD = Contract(
     call="wrap_optimizer",
@@ -34,5 +32,4 @@ REDUCES_IN_BACKWARD = Contract(
     may_undo_reductions=True,
     shares_parameters=True,
     reports_memory_shortage=True,
-    watches_clipping=True,
 )

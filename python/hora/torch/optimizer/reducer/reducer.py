@@ -18,7 +18,6 @@ from hora.torch.operations import race_check
 from hora.torch.optimizer.reducer.access_watch import AccessWatch
 from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
-from hora.torch.optimizer.reducer.clip_watch import Clipping, ClipWatch
 from hora.torch.optimizer.reducer.contract import Contract
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
@@ -161,10 +160,6 @@ class GradientReducer:
         self.arrived = True
         self._warnings = UsageWarnings(self._tracked, encoding.is_average)
         self._reads = AccessWatch()
-        self._clips = ClipWatch(self._tracked, self._step)
-        self._clipping: Clipping | None = None  # what the last ``propose`` has found
-        if active and contract.watches_clipping:
-            self._clips.start()
         self._step_guard: StepGuard | None = None
 
     # --- parameters ------------------------------------------------------------------------------
@@ -451,7 +446,6 @@ class GradientReducer:
         """Records that the optimizer has cleared the gradients."""
         self.feedback.after_discard()
         self._results.on_zero_grad()
-        self._clips.forget()
         self._step.advance(Event.ZERO_GRAD)
         self._warnings.forget_result()
         if self._step.phase is Phase.ZEROED:
@@ -507,7 +501,6 @@ class GradientReducer:
     def propose(self, place: Place, *, is_synchronized: bool) -> Vote:
         """Returns this rank's vote. It does not communicate, and the caller may drop the vote."""
         self._reads.stop()
-        self._clipping = self._clips.find()
         if self._step.is_due(is_synchronized):
             return self._vote_on_local_gradients(place)
         return self._voter.on_reduced_gradients(place, reads_all=False)
@@ -611,11 +604,6 @@ class GradientReducer:
         """
         is_average = self._encoding.is_average
         self._voter.keeps_invalid = False
-        clipping = self._clipping
-        self._clips.forget()
-        if clipping is not None and clipping.has_effect and self._vote.checksums_differ:
-            self._clips.stop()
-            self._warnings.on_assigned_gradients_clipped()
         decision = decide(self._vote, is_average)
         is_stale = self._vote.is_stale  # a rank in join() takes part only in the first vote
         if decision is Decision.COMPARE_ALL:
@@ -641,8 +629,6 @@ class GradientReducer:
         tracked = self._tracked
         tracked.sender.flush()
         own = self._voter.on_local_gradients(place)
-        if self._clipping is not None:
-            own = own.with_checksum(self._clipping.checksum)
         # At the end of a backward pass, only autograd and hooks can have changed a gradient.
         if not (own.is_invalid or (self._contract.owns_gradients and place is Place.READ)):
             self._warnings.before_reduction()
@@ -841,7 +827,6 @@ class GradientReducer:
         """Keeps the next vote from treating the present changes as those of the script."""
         self._reductions.reset()
         self._tracked.records.remember()
-        self._clips.forget()
 
     def undo_discarded_reductions(self) -> None:
         """Restores the residuals if the script has cleared reduced gradients without a step."""

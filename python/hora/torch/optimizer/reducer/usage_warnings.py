@@ -18,10 +18,6 @@ _LOCAL_SUMS = (
     "backward() leaves local gradients inside no_sync(), and in a step with fewer passes than "
     "backward_passes_per_step, such as the last step of an epoch. These "
 )
-_ASSIGNED = (
-    "gradients that the script had assigned were clipped before their reduction, so each rank "
-    "clipped its own. To clip them as one process would, call optimizer.synchronize() first"
-)
 _ALTERNATIVE = ", or use hvd.wrap_optimizer(optimizer, model), which reduces them in backward()"
 _SUMMED_TWICE = (
     "a backward pass was added to gradients that were already reduced, so they are reduced twice, "
@@ -58,10 +54,6 @@ class UsageWarnings:
         summed = None if self._summed is None else self._summed()
         if summed is not None and any(summed is state.parameter.grad for state in states):
             self._messages.append(_SUMMED_TWICE)
-
-    def on_assigned_gradients_clipped(self) -> None:
-        """Records that the ranks have clipped different gradients, which the script assigned."""
-        self._messages.append(_ASSIGNED)
 
     def after_reduction(self) -> None:
         """Issues the warnings."""

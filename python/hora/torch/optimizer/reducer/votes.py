@@ -52,7 +52,7 @@ class Vote(NamedTuple):
     is_unchanged: bool = False  # none does
     is_unread: bool = False  # the checksum omits some gradients
 
-    # The checksum of reduced gradients, or of assigned ones before the script has clipped them.
+    # The checksum of the reduced gradients.
     checksum_ones: int = 0  # the bits that are set in the checksum
     checksum_zeros: int = 0  # the bits that are clear in it
 
