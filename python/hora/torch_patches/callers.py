@@ -21,10 +21,6 @@ _GRAPH_RUNNERS = ("torch.fx.interpreter", "torch._higher_order_ops.effects")
 # The packages of the backend's own frames. A patch may wrap the CUDA kernel.
 _OWN_PACKAGES = ("hora.torch.distributed", "hora.torch_patches")
 _MAX_SCALER_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
-_MAX_STEP_DEPTH = 8  # the frames of hora, of a scheduler and of the scaler itself
-_SCALER_MODULE = torch.amp.GradScaler.__module__
-# The modules of PyTorch's scaler, and of its older names for one device type.
-_PLAIN_SCALERS = (_SCALER_MODULE, "torch.cuda.amp.grad_scaler", "torch.cpu.amp.grad_scaler")
 
 
 def _caller_of_backend(depth: int) -> FrameType | None:
@@ -68,18 +64,6 @@ def calling_scaler() -> torch.amp.GradScaler | None:
             continue  # reading f_locals is slow, and keeps the frame's variables alive
         if isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
             return scaler
-    return None
-
-
-def scale_of_stepping_scaler(optimizer: object) -> torch.Tensor | None:
-    """Returns the scale if ``step(optimizer)`` of PyTorch's own scaler is above the caller."""
-    for frame, _ in islice(traceback.walk_stack(sys._getframe(2)), _MAX_STEP_DEPTH):
-        if frame.f_code.co_name == "step" and frame.f_globals.get("__name__") == _SCALER_MODULE:
-            scaler = frame.f_locals["self"]
-            is_plain = type(scaler).__module__ in _PLAIN_SCALERS
-            if is_plain and frame.f_locals["optimizer"] is optimizer:
-                scale: torch.Tensor = scaler._scale
-                return scale
     return None
 
 

@@ -156,7 +156,6 @@ NAMES = {
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",
-        "torch.optim.Optimizer().step": "_wrapped_by_lr_sched",
         "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
         "torch.utils.data._utils": "MP_STATUS_CHECK_INTERVAL",
         "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_rcvd_idx _send_idx",

@@ -21,7 +21,7 @@ VOTES = {
     "frozen_half": 2,
     "frozen_end": 2,
     "half_outside_the_optimizer": 2,
-    "scaler_step": 2,
+    "scaler_step": 3,  # the scaler reads the gradients, and then calls step()
     "accumulation": 3,  # two passes
     "unscale_and_clip": 3,  # the script may change the gradients before and after unscale_()
     "unused_block": 3,  # the ranks find the parameters that none of them has used

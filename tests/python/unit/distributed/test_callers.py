@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import sys
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import pytest
@@ -99,19 +98,6 @@ def test_scaler_is_found(hvd: Any, method: str) -> None:
     scaler.scale(model(torch.ones(1)).sum()).backward()
     assert results_of(callers.calling_scaler, lambda: optimizer.param_groups) == {None}
     assert scaler in results_of(callers.calling_scaler, lambda: getattr(scaler, method)(optimizer))
-
-
-@pytest.mark.parametrize("method", ["step", "unscale_"])
-def test_only_step_of_a_scaler_shows_its_scale(hvd: Any, method: str) -> None:
-    model = torch.nn.Linear(1, 1)
-    scaler = torch.amp.GradScaler("cpu", init_scale=8)
-    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model)
-    scaler.scale(model(torch.ones(1)).sum()).backward()
-    call = partial(getattr(scaler, method), optimizer)
-    scales = results_of(callers.scale_of_stepping_scaler, call)
-    assert [None if each is None else float(each) for each in scales] == [
-        8 if method == "step" else None
-    ]
 
 
 def test_backend_of_init_process_group_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from operator import attrgetter
 from typing import Any
 
 import torch
@@ -21,7 +20,6 @@ from hora.torch.optimizer.reducer.contract import REDUCES_IN_BACKWARD
 from hora.torch.optimizer.reducer.votes import Place
 from hora.torch.optimizer.strategy import Strategy
 from hora.torch.optimizer.wrapped_optimizer import signature_of
-from hora.torch_patches import callers
 from hora.torch_patches.dynamo import never_compile
 
 
@@ -97,29 +95,10 @@ class BackwardReducingOptimizer(DistributedOptimizer):
             return
         self._step_guard.mark_used()
         try:
-            self._passes.reduce_in_call(place, for_step, self._scale_of_stepping_scaler())
+            self._passes.reduce_in_call(place, for_step)
         except torch.cuda.OutOfMemoryError:  # the script may continue with the next step
             self._remove_scaler_attributes()
             raise
-
-    def _scale_of_stepping_scaler(self) -> float | None:
-        """Returns the loss scale if a scaler's ``step`` has made this call, and calls only ours.
-
-        It returns 0 for a GPU, whose scale and gradients the host does not read.
-        """
-        if self._reducer.feedback.scaler is None or self._has_patched_step():
-            return None
-        if (scale := callers.scale_of_stepping_scaler(self)) is None:
-            return None
-        if scale.is_cpu:
-            return float(scale)
-        return None if any(map(attrgetter("is_cpu"), self._reducer.parameters)) else 0.0
-
-    def _has_patched_step(self) -> bool:
-        """Returns whether anything but a learning-rate scheduler has replaced ``step``."""
-        if (step := self._attributes.get("step")) is None:
-            return False
-        return not hasattr(step, "_wrapped_by_lr_sched") or step.__wrapped__ is not type(self).step
 
     def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         if "step" in name:  # such as SAM's second_step, which replaces step()

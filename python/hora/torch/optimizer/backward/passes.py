@@ -111,7 +111,6 @@ class BackwardPasses:
         self.has_missed_pass = False
         self.first_step_check: Callable[[], None] | None = None
         self._is_weight_late = False  # the weight has changed since the gradients were reduced
-        self._covers_step = False  # the last round has agreed that step() needs no vote
         self._freed: list[int] | None = None  # see freed_gradients
 
         # The running pass.
@@ -210,23 +209,13 @@ class BackwardPasses:
         if self.synchronizer.reduce_once(place, for_step, combined):
             self._is_weight_late = False
 
-    def reduce_in_call(self, place: Place, for_step: bool, loss_scale: float | None) -> None:
-        """Blocks until all ranks have ended their passes and reached ``place``.
-
-        ``loss_scale`` is None unless ``GradScaler.step`` is the caller. That method reads the
-        gradients, unscales them, and calls ``step()``. No code of the script runs in between, so if
-        all ranks do so with the same scale, the round for the read also covers the step.
-        """
+    def reduce_in_call(self, place: Place, for_step: bool) -> None:
+        """Blocks until all ranks have ended their passes and reached ``place``."""
         self.synchronizer.track_parameters()  # as a pass does, so that all ranks find new layers
         if self.synchronizer.has_new_parameters:
             self.synchronizer.has_new_parameters = False
             self.statistics.search_again()
-        covers_step, self._covers_step = self._covers_step, False
-        if covers_step and place is Place.STEP and loss_scale is not None:
-            self.reducer.accept_changes()
-        else:
-            loss_scale = loss_scale if place is Place.SCALER else None
-            self._covers_step = rounds.reduce_in_call(self, place, for_step, loss_scale)
+        rounds.reduce_in_call(self, place, for_step)
         if place >= Place.SCALER:  # the gradients are being applied
             self.count = 0
             self.reducer.feedback.after_use()

@@ -32,9 +32,8 @@ from hora.torch.optimizer.replica_check import allreduce_max
 from hora.torch.optimizer.synchronizer import Synchronizer
 
 _NAME = "wrap_optimizer.gradients"
-# The flags; the checksums of the optimizers' numbers and of the loss scale, each with its
-# complement; the reducer's vote.
-_FORMAT = Struct(f"<HIIHH{votes.VOTE_BYTES}s")
+# The flags; the checksum of the optimizers' numbers, and its complement; the reducer's vote.
+_FORMAT = Struct(f"<HII{votes.VOTE_BYTES}s")
 
 
 class Member(Protocol):
@@ -67,11 +66,10 @@ class _Flag:
     LACKS_VOTE = 1 << 3  # its first optimizer is not ready to vote
     DIFFERENT = 1 << 4  # only in a result: the ranks propose different optimizers
     MAY_BE_LATE = 1 << 5  # replaces PAST_PASSES if the rank has EmptyPasses
-    VOTES_IN_STEP = 1 << 6  # the script may change the gradients before step() applies them
-    BEFORE_STEP = 1 << 8  # the rank is not yet in a call that averages the running statistics
-    HAS_STATISTICS = 1 << 9  # it is, and has started their exchange
-    LACKS_STATISTICS = 1 << 10  # it is, and has none
-    STALE_STATISTICS = 1 << 11  # an earlier call has started the exchange
+    BEFORE_STEP = 1 << 6  # the rank is not yet in a call that averages the running statistics
+    HAS_STATISTICS = 1 << 7  # it is, and has started their exchange
+    LACKS_STATISTICS = 1 << 8  # it is, and has none
+    STALE_STATISTICS = 1 << 9  # an earlier call has started the exchange
 
 
 class _Result(NamedTuple):
@@ -91,11 +89,7 @@ class _Rounds:
         self._missed_pass = False  # only other ranks have made a pass for the last round
 
     def run(
-        self,
-        proposed: list[Member],
-        place: Place | None = None,
-        for_step: bool = False,
-        loss_scale: float | None = None,
+        self, proposed: list[Member], place: Place | None = None, for_step: bool = False
     ) -> int:
         """Runs a round, and returns the combined flags. ``place`` is None after a pass."""
         caller = proposed[0]
@@ -106,7 +100,7 @@ class _Rounds:
             numbers = sorted({*required, *self._with_earlier_passes(proposed)})
             selected = [self.members[number] for number in numbers]
         try:
-            own, combined, carried = self._vote(proposed, numbers, selected[0], place, loss_scale)
+            own, combined, carried = self._vote(proposed, numbers, selected[0], place)
             has_pass = bool(combined & _Flag.IN_PASS)
             if combined & _Flag.DIFFERENT:
                 selected = self._select(numbers if place is None else [], required, process_set)
@@ -132,12 +126,7 @@ class _Rounds:
         return combined
 
     def _vote(
-        self,
-        proposed: list[Member],
-        numbers: list[int],
-        first: Member,
-        place: Place | None,
-        loss_scale: float | None,
+        self, proposed: list[Member], numbers: list[int], first: Member, place: Place | None
     ) -> _Result:
         """Exchanges the vote of a round in which this rank would reduce ``numbers``. Collective."""
         caller = proposed[0]
@@ -149,10 +138,9 @@ class _Rounds:
             own = first.synchronizer.propose(place or Place.READ) if is_ready else None
             flags |= _start_statistics(caller, place)
             flags |= _Flag.LACKS_VOTE if own is None else 0
-            flags |= _Flag.VOTES_IN_STEP if loss_scale is None else 0
             set_id = caller.synchronizer.set_id
             options = Options(ALLREDUCE, process_set=set_id, priority=GRADIENT_PRIORITY)
-            operation = _core.Vote(_NAME, _encode(flags, numbers, loss_scale, own), options)
+            operation = _core.Vote(_NAME, _encode(flags, numbers, own), options)
             if own is not None:
                 first.synchronizer.send_with_vote(own, is_certain=len(self.members) == 1)
             return _Result(flags, *_decode(operation.wait()))
@@ -259,20 +247,17 @@ def reduce_after_pass(due: Sequence[Member]) -> None:
         _rounds_of(set_id).run([member for member in due if member.synchronizer.set_id == set_id])
 
 
-def reduce_in_call(member: Member, place: Place, for_step: bool, loss_scale: float | None) -> bool:
-    """Takes part in rounds until all ranks have ended their passes and reached ``place``.
-
-    Returns whether all ranks have passed a ``loss_scale``, and the same one.
-    """
+def reduce_in_call(member: Member, place: Place, for_step: bool) -> None:
+    """Takes part in rounds until all ranks have ended their passes and reached ``place``."""
     rounds = _rounds_of(member.synchronizer.set_id)
     member.statistics.begin_call()
     while True:
-        combined = rounds.run([member], place, for_step, loss_scale)
+        combined = rounds.run([member], place, for_step)
         if member.reducer.arrived and not combined & _Flag.IN_PASS:
             member.empty.clear()
-            return not combined & _Flag.VOTES_IN_STEP
+            return
         if place is Place.READ and rounds.had_late_rank and member.reducer.weight != 0:
-            return False  # the other ranks have reduced gradients, so their reads do not vote
+            return  # the other ranks have reduced gradients, so their reads do not vote
 
 
 def _rounds_of(set_id: int) -> _Rounds:
@@ -281,18 +266,16 @@ def _rounds_of(set_id: int) -> _Rounds:
     return _rounds[set_id]
 
 
-def _encode(flags: int, numbers: list[int], loss_scale: float | None, vote: Vote | None) -> bytes:
+def _encode(flags: int, numbers: list[int], vote: Vote | None) -> bytes:
     """Returns bytes whose bitwise OR over the ranks encodes the result of the round."""
     optimizers = crc32(repr(numbers).encode())
-    scale = crc32(repr(loss_scale).encode()) & 0xFFFF
     carried = b"" if vote is None else votes.encode(vote)
-    return _FORMAT.pack(flags, optimizers, optimizers ^ 0xFFFFFFFF, scale, scale ^ 0xFFFF, carried)
+    return _FORMAT.pack(flags, optimizers, optimizers ^ 0xFFFFFFFF, carried)
 
 
 def _decode(data: bytes) -> tuple[int, Vote | None]:
-    flags, ones, zeros, scale_ones, scale_zeros, carried = _FORMAT.unpack(data)
+    flags, ones, zeros, carried = _FORMAT.unpack(data)
     flags |= _Flag.DIFFERENT if ones & zeros else 0
-    flags |= _Flag.VOTES_IN_STEP if scale_ones & scale_zeros else 0
     return flags, None if flags & (_Flag.DIFFERENT | _Flag.LACKS_VOTE) else votes.decode(carried)
 
 
