@@ -22,14 +22,14 @@ def patch_ddp_compression(load_policy: Callable[[], Any]) -> None:
     create_reducer = _Model._ddp_init_helper
     join_hook = _Model.join_hook
 
-    def create_reducer_and_plan(model: Any, /, *args: Any, **kwargs: Any) -> None:
-        create_reducer(model, *args, **kwargs)
+    def create_reducer_and_plan(self: Any, *args: Any, **kwargs: Any) -> None:
+        create_reducer(self, *args, **kwargs)
         # The constructor sets this attribute later, whereas a copy has it from its original.
-        load_policy().plan_compression(model, is_copy=hasattr(model, "_comm_hooks"))
+        load_policy().plan_compression(self, is_copy=hasattr(self, "_comm_hooks"))
 
-    def compress_and_join_hook(model: Any, /, **options: Any) -> Any:
-        load_policy().compress_before_join(model, options.get("divide_by_initial_world_size", True))
-        return join_hook(model, **options)
+    def compress_and_join_hook(self: Any, **kwargs: Any) -> Any:
+        load_policy().compress_before_join(self, kwargs.get("divide_by_initial_world_size", True))
+        return join_hook(self, **kwargs)
 
     _Model._ddp_init_helper = functools.wraps(create_reducer)(create_reducer_and_plan)
     _Model.join_hook = functools.wraps(join_hook)(compress_and_join_hook)

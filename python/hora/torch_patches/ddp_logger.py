@@ -27,19 +27,19 @@ def patch_ddp_logger(backend_of: Callable[[Any], Any]) -> None:
     log = _Logger.set_construction_data_and_log
     thread = threading.local()  # a reducer does not reveal its group, but its logger follows it
 
-    def create_and_record(reducer: Any, *args: Any, **kwargs: Any) -> None:
-        create_reducer(reducer, *args, **kwargs)
+    def create_and_record(self: Any, *args: Any, **kwargs: Any) -> None:
+        create_reducer(self, *args, **kwargs)
         group = next(each for each in (*args, *kwargs.values()) if isinstance(each, ProcessGroup))
         thread.group = weakref.ref(group)
 
-    def log_without_name(logger: Any, *args: Any, **kwargs: Any) -> None:
+    def log_without_name(self: Any, *args: Any, **kwargs: Any) -> None:
         group = thread.group() if hasattr(thread, "group") else None
         if group is None or ProcessGroup.name(group) != "gloo" or backend_of(group) is None:
-            log(logger, *args, **kwargs)
+            log(self, *args, **kwargs)
             return
         group._set_default_backend(ProcessGroup.BackendType.UNDEFINED)
         try:
-            log(logger, *args, **kwargs)
+            log(self, *args, **kwargs)
         finally:
             group._set_default_backend(ProcessGroup.BackendType.GLOO)
 

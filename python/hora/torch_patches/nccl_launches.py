@@ -108,19 +108,20 @@ class _Patches:
     def patch_coalescing(self) -> None:
         """Holds the lock for the whole of a coalesced block."""
         start, end = _ProcessGroup._start_coalescing, _ProcessGroup._end_coalescing
+        blocks, lock_for = self._blocks, self._lock_for
 
-        def start_coalescing(group: Any, device: torch.device) -> None:
-            start(group, device)
-            if group not in self._blocks and (lock := self._lock_for(group, device)):
-                lock.begin(torch.cuda.current_stream(device).cuda_stream)
-                self._blocks[group] = _Block(lock)
+        def start_coalescing(self: Any, device_type: torch.device) -> None:
+            start(self, device_type)
+            if self not in blocks and (lock := lock_for(self, device_type)):
+                lock.begin(torch.cuda.current_stream(device_type).cuda_stream)
+                blocks[self] = _Block(lock)
 
-        def end_coalescing(group: Any, device: torch.device) -> Any:
-            if not (block := self._blocks.pop(group, None)):
-                return end(group, device)
-            stream = torch.cuda.current_stream(device)
+        def end_coalescing(self: Any, device_type: torch.device) -> Any:
+            if not (block := blocks.pop(self, None)):
+                return end(self, device_type)
+            stream = torch.cuda.current_stream(device_type)
             try:
-                if (work := end(group, device)) is not None:
+                if (work := end(self, device_type)) is not None:
                     messages = None if block.has_collective else block.tensors
                     stream = _stream_after(work, stream, messages)
                 with torch.cuda.stream(stream):
@@ -148,16 +149,16 @@ class _Patches:
     def _patch_replay(self) -> None:
         """Makes the replay of every CUDA graph a launch, once some graph contains NCCL."""
         graph_class: Any = torch.cuda.CUDAGraph
-        original = graph_class.replay
+        original, lock_of = graph_class.replay, self._lock_of
 
         @functools.wraps(original)
-        def replay(graph: Any) -> Any:
+        def replay(self: Any) -> Any:
             stream = torch.cuda.current_stream()
-            if not (lock := self._lock_of(stream.device.index)):
-                return original(graph)
+            if not (lock := lock_of(stream.device.index)):
+                return original(self)
             lock.begin(stream.cuda_stream)
             try:
-                return original(graph)
+                return original(self)
             finally:
                 lock.end(stream.cuda_stream)
 

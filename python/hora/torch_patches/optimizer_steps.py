@@ -21,9 +21,10 @@ def patch_steps(after: Callable[[torch.optim.Optimizer], None]) -> None:
     """Passes each optimizer to ``after`` when it has taken a step in eager code."""
     original = _Optimizer._optimizer_step_code
 
-    def step_code(optimizer: torch.optim.Optimizer) -> None:
-        original(optimizer)
+    @functools.wraps(original)
+    def step_code(self: torch.optim.Optimizer) -> None:  # the profiler reads the local "self"
+        original(self)
         if not torch.compiler.is_compiling():
-            after(optimizer)
+            after(self)
 
     _Optimizer._optimizer_step_code = step_code

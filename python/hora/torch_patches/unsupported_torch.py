@@ -46,6 +46,7 @@ def reject_backend_name(reason: str) -> None:
     backends: Any = sys.modules["torch.distributed"].Backend
     parse = backends.__new__
 
+    @functools.wraps(parse)
     def parse_unless_hora(cls: type, name: Any, *args: Any, **kwargs: Any) -> Any:
         if "hora" in re.split("[:,]", str(name).lower()):
             raise UsageError(reason)

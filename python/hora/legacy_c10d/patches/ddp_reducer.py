@@ -17,7 +17,7 @@ def patch_reducer(work_class: type[Any]) -> None:
     """Makes the reducer convert instances of ``work_class`` with their ``as_native``, once."""
     original = Reducer._set_forward_pass_work_handle
 
-    def set_work(reducer: Reducer, work: Any, *args: Any) -> None:
-        original(reducer, work.as_native() if isinstance(work, work_class) else work, *args)
+    def set_work(self: Reducer, work: Any, *args: Any) -> None:
+        original(self, work.as_native() if isinstance(work, work_class) else work, *args)
 
     Reducer._set_forward_pass_work_handle = set_work  # type: ignore[assignment,method-assign]

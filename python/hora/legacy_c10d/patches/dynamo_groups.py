@@ -6,6 +6,7 @@ PyTorch versions: 2.11.
 
 from __future__ import annotations
 
+import functools
 import importlib
 
 import torch
@@ -17,4 +18,9 @@ def register_group_class(cls: type) -> None:
         return
     variable = importlib.import_module("torch._dynamo.variables.distributed").ProcessGroupVariable
     is_builtin = variable.is_process_group
-    variable.is_process_group = staticmethod(lambda one: isinstance(one, cls) or is_builtin(one))
+
+    @functools.wraps(is_builtin)
+    def is_process_group(value: object) -> bool:
+        return isinstance(value, cls) or is_builtin(value)
+
+    variable.is_process_group = staticmethod(is_process_group)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -57,10 +58,9 @@ def run_program(text, ranks=None, **environ):
     return launched.run("-np", ranks, *argv, env=environ, timeout_s=300)
 
 
-def test_manual_has_a_row_for_each_module_of_patches():
+def modules_with_a_patch():
     folders = "torch_patches", "legacy_c10d/patches"
     modules = {x.stem for each in folders for x in (ROOT / "python/hora" / each).glob("[a-z]*.py")}
-    rows = re.findall(r"^\| \[(\w+)\]\(\S+patches/", MANUAL.read_text(), re.MULTILINE)
     without_patch = {
         "callers",
         "private_names",
@@ -69,7 +69,27 @@ def test_manual_has_a_row_for_each_module_of_patches():
         "gloo_switch",
         "gloo_joining",
     }
-    assert set(rows) == modules - without_patch
+    return modules - without_patch
+
+
+def test_manual_has_a_row_for_each_module_of_patches():
+    rows = re.findall(r"^\| \[(\w+)\]\(\S+patches/", MANUAL.read_text(), re.MULTILINE)
+    assert set(rows) == modules_with_a_patch()
+
+
+def test_every_replacement_keeps_the_signature_of_its_original():
+    program = Path(__file__).with_name("patched_signatures_program.py").read_text()
+    faults = json.loads(run_program(program).stdout)
+    assert {module: found for module, found in faults.items() if found} == {}
+    # These modules register kernels, set a table or a constant, or patch other libraries.
+    others = {
+        "c10d_operators",
+        "functional_ops",
+        "plugin_table",
+        "loader_shutdown",
+        "separate_training",
+    }
+    assert faults.keys() == modules_with_a_patch() - others
 
 
 _CHANGES = Path(__file__).with_name("changed_functions_program.py").read_text()

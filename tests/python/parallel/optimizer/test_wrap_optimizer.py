@@ -677,6 +677,18 @@ def test_plain_optimizer_of_a_formerly_wrapped_model_warns_once(hvd, case):
     assert len(caught) == 1
 
 
+@pytest.mark.once
+@pytest.mark.torch_version
+def test_profiler_records_the_python_stack_of_a_step(hvd):
+    run = Run(hvd, {})
+    optimizer = run.optimizer()
+    activities = [torch.profiler.ProfilerActivity.CPU]
+    with torch.profiler.profile(activities=activities, with_stack=True) as profile:
+        run.train(optimizer)
+    counts = {event.key: event.count for event in profile.key_averages()}
+    assert counts["Optimizer.step#SGD.step"] == 3
+
+
 def test_other_optimizers_after_a_wrapped_one_do_not_warn(hvd):
     run = Run(hvd, {})
     run.train(run.optimizer())
