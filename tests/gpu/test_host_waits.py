@@ -235,3 +235,23 @@ def test_16_bit_compression_with_a_scaler_never_waits(hvd, simulator, call, comp
 
     step()
     assert [count_waits(simulator, step) for _ in range(2)] == [0, 0]
+
+
+def test_rank_with_non_finite_running_statistics_is_ignored_without_a_wait(hvd, simulator):
+    layers = [nn.BatchNorm1d(8, affine=False, dtype=x) for x in (torch.float32, torch.float64)]
+    model = nn.ModuleList([network(1), *layers]).cuda()
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    optimizer = hvd.wrap_optimizer(optimizer, model, check_replicas=False)
+    scaler = torch.amp.GradScaler(init_scale=16.0)
+
+    def step() -> None:
+        optimizer.zero_grad()
+        scaler.scale(model[0](torch.ones(8, device="cuda")).sum()).backward()
+        for layer in layers:
+            layer.running_mean.fill_(torch.nan if hvd.rank() == 0 else 3)
+        scaler.step(optimizer)
+        scaler.update()
+
+    step()
+    assert count_waits(simulator, step) == 0
+    assert [layer.running_mean.tolist() for layer in layers] == [[3] * 8] * 2

@@ -177,6 +177,40 @@ def test_rank_with_the_weight_0_takes_the_statistics_of_the_others(hvd, has_pass
     assert_close(buffers_of(model), mean_of(before, weights))
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
+def test_rank_with_non_finite_statistics_takes_those_of_the_others(hvd, value, dtype):
+    model = make_model().to(dtype)
+    optimizer = wrap(hvd, model)
+    weights = list(range(1, hvd.size() + 1))
+    optimizer.set_weight(weights[hvd.rank()])
+    loss_of(model, hvd.rank()).backward()
+    if hvd.rank() == 0:
+        model[1].running_mean[0] = value
+    before = hvd.allgather_object(buffers_of(model))
+    optimizer.step()
+    assert_close(buffers_of(model), mean_of(before, [0, *weights[1:]]))
+
+
+def test_overflow_in_the_forward_pass_of_one_rank_leaves_a_finite_model(hvd):
+    model = nn.Sequential(nn.Linear(8, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+    optimizer = wrap(hvd, model)
+    device = torch.get_default_device().type
+    scaler = torch.amp.GradScaler(device, init_scale=256.0)
+    for step in range(3):
+        inputs = torch.randn(16, 8)
+        if (step, hvd.rank()) == (1, 1):
+            inputs[0, 0] = 1e6
+        optimizer.zero_grad()
+        with torch.autocast(device, torch.float16):
+            loss = model(inputs).float().square().mean()
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert scaler.get_scale() == 128
+    assert model.eval()(torch.randn(4, 8)).isfinite().all()
+
+
 def forwarded(model, rank):
     loss_of(model := copy.deepcopy(model), rank)
     return model

@@ -145,6 +145,8 @@ class RunningStatistics:
 class _Pack:
     """The statistics on one device as one float64 vector, whose last element is the weight.
 
+    A rank contributes nothing if its weight is 0, or if any of its values is not finite.
+
     Rounding the average to a narrower dtype restores a value that all ranks had. Only float64
     statistics need a second operation for that, which finds their minima and maxima.
     """
@@ -179,14 +181,14 @@ class _Pack:
         parts = [(list(map(tensors.__getitem__, indices)), views) for indices, views in self._parts]
         for own, views in parts:
             torch._foreach_copy_(views, own)
-        # A rank with the weight 0 may have NaN. Adding -0.0 changes no value, not even a zero.
-        sums = values * weight if weight else torch.full_like(values, -0.0)
+        # The mask stays on the device. Adding -0.0 changes no value, not even a zero.
+        is_ignored = ~values.sum().isfinite() | (weight == 0)
+        sums = (values * weight).masked_fill_(is_ignored, -0.0)
         handles = [_start_allreduce(name, sums, ReduceOp.SUM, process_set)]
         bounds = None
         if self._wide is not None:
             bounds = torch.stack([-values[self._wide], values[self._wide]])
-            if not weight:
-                bounds.fill_(-math.inf)
+            bounds.masked_fill_(is_ignored, -math.inf)
             handles.append(_start_allreduce(f"{name}.bounds", bounds, ReduceOp.MAX, process_set))
 
         def store() -> None:
@@ -195,7 +197,7 @@ class _Pack:
                 means[self._wide].clamp_(-bounds[0], bounds[1])
             for counts in self._counts:
                 means[counts].add_(0.999)  # the copy truncates, so this rounds up
-            torch.where(sums[-1] > 0, means, values, out=values)  # all weights may be 0
+            torch.where(sums[-1] > 0, means, values, out=values)  # all ranks may be ignored
             with torch.inference_mode():  # permits the write if a buffer was created in that mode
                 for own, views in parts:
                     torch._foreach_copy_(own, views)
