@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copyreg
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from types import MethodType
 from typing import Any
@@ -205,11 +205,11 @@ def convert_sync_batchnorm(
     return _convert_tree(module, chosen, {})
 
 
-def warn_of_local_layers(model: torch.nn.Module) -> None:
-    """Warns if the model trains a ``torch.nn.SyncBatchNorm`` without a process group."""
+def warn_of_local_layers(named_modules: Iterable[tuple[str, torch.nn.Module]]) -> None:
+    """Warns if a model trains a ``torch.nn.SyncBatchNorm`` without a process group."""
     dist = torch.distributed
     has_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-    for name, layer in () if has_group else model.named_modules():
+    for name, layer in () if has_group else named_modules:
         if isinstance(layer, torch.nn.SyncBatchNorm) and layer.training:
             warn(
                 f"wrap_optimizer: {repr(name) if name else 'the model'} is a "

@@ -21,6 +21,7 @@ from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.optimizer import BackwardReducingOptimizer
 from hora.torch.optimizer.backward.plain_steps import watch_steps
 from hora.torch.optimizer.backward.running_statistics import RunningStatistics
+from hora.torch.optimizer.backward.weak_model import WeakModel
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import default_names, distinct_parameters
 from hora.torch.optimizer.reducer.usage_errors import DDP_CAUSE
@@ -98,8 +99,9 @@ def wrap_optimizer(
         if any(map(is_lazy, _own_tensors(module, path).values())):
             _BroadcastOnFirstUse(module, path, process_set)
     if process_set.size() != 1 and any(isinstance(m, nn.SyncBatchNorm) for m in model.modules()):
-        # The script may still convert or freeze the layers, or create the process group.
-        passes.first_step_check = partial(warn_of_local_layers, model)
+        # The script may still convert or freeze the layers, or create the process group. The
+        # generator therefore searches the model only in the first step.
+        passes.first_step_check = partial(warn_of_local_layers, WeakModel(model).named_modules())
     wrapped._step_guard.require_use(wrapped._reducer.hooked_parameters)
     return wrapped
 

@@ -10,6 +10,7 @@ import weakref
 import pytest
 import torch
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.testing import assert_close
 
 pytestmark = [
@@ -360,6 +361,50 @@ def test_model_that_holds_its_optimizer_is_freed_at_once(hvd):
     reference = weakref.ref(model.optimizer)
     del model
     assert reference() is None
+
+
+@pytest.mark.parametrize("case", ["trained", "before the first step", "the layer itself"])
+def test_optimizer_keeps_no_module_or_buffer_alive(hvd, case):
+    norm = nn.SyncBatchNorm(3) if case == "before the first step" else nn.BatchNorm1d(3)
+    model = norm if case == "the layer itself" else make_model(norm)
+    for module in model.modules():
+        module.register_buffer("cache", torch.zeros(3))
+    optimizer = wrap(hvd, model)
+    if case != "before the first step":
+        check_training(hvd, model, optimizer)
+    references = [weakref.ref(each) for each in (*model.modules(), *model.buffers())]
+    storages = [StorageWeakRef(each.cache.untyped_storage()) for each in model.modules()]
+    del model, module, norm
+    assert [each() for each in references] == [None] * len(references)
+    assert all(each.expired() for each in storages)
+    optimizer.step()
+
+
+def test_parts_of_a_temporary_container_are_averaged_and_searched(hvd):
+    first, second = make_model(), make_model()
+    optimizer = wrap(hvd, nn.ModuleList([first, nn.ModuleList([second])]))
+    check_training(hvd, nn.Sequential(first, second), optimizer)
+    second.append(nn.BatchNorm1d(3))
+    optimizer.add_param_group({"params": second[-1].parameters()})
+    check_training(hvd, nn.Sequential(first, second), optimizer)
+
+
+def test_layer_that_has_taken_over_the_buffers_of_a_freed_one_is_averaged(hvd):
+    model = make_model()
+    optimizer = wrap(hvd, model)
+    model[1] = copy.copy(model[1])
+    check_training(hvd, model, optimizer)
+
+
+def test_ranks_may_free_a_layer_at_different_times(hvd):
+    model = make_model(nn.Sequential(nn.BatchNorm1d(3), nn.BatchNorm1d(3)))
+    optimizer = wrap(hvd, model)
+    check_training(hvd, model, optimizer)
+    _kept = model[1][0] if hvd.rank() == 0 else None
+    model[1][0] = nn.Identity()
+    check_training(hvd, model, optimizer)
+    optimizer.add_param_group({"params": nn.Parameter(torch.ones(1))})  # repeats the search
+    check_training(hvd, model, optimizer)
 
 
 @pytest.mark.parametrize("is_option", [False, True], ids=["layers", "option"])

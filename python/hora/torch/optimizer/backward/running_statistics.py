@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+import weakref
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import chain, compress, repeat
-from operator import attrgetter, is_
+from operator import attrgetter, is_, itemgetter
 from typing import Any
 
 import torch
@@ -19,6 +21,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.submission import start_in_place
 from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.backward.weak_model import WeakModel
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 MISMATCH_REMEDY = (
@@ -39,7 +42,8 @@ class RunningStatistics:
     """The running statistics of one optimizer's model, and their exchange. Not thread-safe.
 
     The average has the weights of the gradients. It reads the layers' dictionaries in each step,
-    because ``to()`` replaces the buffers, but it runs no Python code per layer.
+    because ``to()`` replaces the buffers, but it runs no Python code per layer. It holds the
+    modules weakly, and drops a layer's dictionary when the layer is freed.
 
     Attributes:
         layers: The buffers of each layer, in an order that is the same on all ranks.
@@ -49,8 +53,8 @@ class RunningStatistics:
     def __init__(self, layers: list[Buffers]) -> None:
         self.layers = layers
         self.is_stale = False
-        self._children: Mapping[str, nn.Module | None] | None = None
-        self._own: list[Buffers] = []  # of the model itself, if it is such a layer
+        self._model: WeakModel | None = None  # a copy of the optimizer knows only the layers
+        self._references: list[weakref.ref[nn.Module]] = []  # their callbacks release the layers
         self._must_search = False
         self._forms: list[Any] = []
         self._packs: list[_Pack] = []
@@ -61,9 +65,7 @@ class RunningStatistics:
     def of(cls, model: nn.Module) -> RunningStatistics:
         """Returns the statistics of the layers that the model has now."""
         statistics = cls([])
-        # The model may hold its optimizer, so a reference to the model could form a cycle.
-        statistics._children = model._modules
-        statistics._own = _buffers_of([model])
+        statistics._model = WeakModel(model)
         statistics._search()
         return statistics
 
@@ -110,13 +112,14 @@ class RunningStatistics:
 
     def _search(self) -> None:
         self._must_search = False
-        if self._children is None:  # a copy of the optimizer knows only the layers
+        if self._model is None:
             return
-        modules: dict[str, nn.Module] = {}
-        seen: set[nn.Module] = set()
-        for name, child in self._children.items():
-            modules.update(() if child is None else child.named_modules(seen, name))
-        self.layers = self._own + _buffers_of([modules[path] for path in sorted(modules)])
+        self.layers, self._references = [], []
+        for _, module in sorted(self._model.named_modules(), key=itemgetter(0)):
+            if (buffers := _buffers_of(module)) is not None:
+                release = partial(_release, self.layers, len(self.layers))
+                self._references.append(weakref.ref(module, release))
+                self.layers.append(buffers)
 
     def _submit(
         self, name: str, reducer: GradientReducer, process_set: ProcessSet
@@ -226,12 +229,20 @@ def _store(started: list[_Started]) -> None:
         store()
 
 
-def _buffers_of(modules: list[nn.Module]) -> list[Buffers]:
-    """Returns the buffers of the normalization layers among ``modules``."""
-    layers: list[Buffers] = []
-    for module in modules:
-        if isinstance(module, _NormBase):
-            layers.append(module._buffers)
-        elif isinstance(module, torch.jit.ScriptModule) and "Norm" in module.original_name:
-            layers.append(dict(module.named_buffers(recurse=False)))
-    return layers
+def _buffers_of(module: nn.Module) -> Buffers | None:
+    """Returns the buffers of a normalization layer, and None for any other module."""
+    if isinstance(module, _NormBase):
+        return module._buffers
+    if isinstance(module, torch.jit.ScriptModule) and "Norm" in module.original_name:
+        return dict(module.named_buffers(recurse=False))
+    return None
+
+
+def _release(layers: list[Buffers], index: int, _reference: object) -> None:
+    """Drops the buffers of a freed layer, and keeps only the memory of its statistics.
+
+    The layer stays in the exchange, because the other ranks may free it at another time, and
+    because a layer that has replaced it may share that memory.
+    """
+    buffers = ((name, layers[index].get(name)) for name in _NAMES)
+    layers[index] = {name: each.data for name, each in buffers if type(each) is torch.Tensor}
