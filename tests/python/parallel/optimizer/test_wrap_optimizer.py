@@ -538,6 +538,43 @@ def test_pass_on_one_rank_raises_on_all(hvd, overlap, others):
         run.train(optimizer, passes=2 if hvd.rank() == 0 else 1)
 
 
+def accumulate_and_log(run, optimizer, logged_parameters, uses_no_sync):
+    for index in range(2):
+        is_local = uses_no_sync and index == 0 and run.is_distributed
+        with optimizer.no_sync() if is_local else nullcontext():
+            run.loss(index).backward()
+        sum(each.grad.norm().item() for each in logged_parameters())
+    optimizer.step()
+
+
+@SEVERAL
+@pytest.mark.parametrize("uses_no_sync", [True, False], ids=["no_sync", "passes per step"])
+def test_read_of_param_groups_on_one_rank_is_named_on_all(hvd, overlap, uses_no_sync):
+    run = Run(hvd, {"overlap": overlap})
+    optimizer = run.optimizer(backward_passes_per_step=1 if uses_no_sync else 2)
+
+    def logged_parameters():
+        return optimizer.param_groups[0]["params"] if hvd.rank() == 0 else []
+
+    expected = r"^optimizer.param_groups: .* collective. The read on rank 0 .* model.parameters\(\)"
+    with pytest.raises(hvd.UsageError, match=expected):
+        accumulate_and_log(run, optimizer, logged_parameters, uses_no_sync)
+
+
+@pytest.mark.parametrize("reads", ["the model on one rank", "param_groups on all ranks"])
+def test_permitted_reads_during_accumulation_do_not_change_the_result(hvd, reads):
+    def loop(run):
+        def logged_parameters():
+            if reads == "param_groups on all ranks":
+                return optimizer.param_groups[0]["params"]
+            return run.model.parameters() if hvd.rank() == 0 else []
+
+        optimizer = run.optimizer()
+        accumulate_and_log(run, optimizer, logged_parameters, uses_no_sync=True)
+
+    compare(hvd, loop)
+
+
 @SEVERAL
 @pytest.mark.parametrize("case", ["too few", "earlier step", "no_sync", "clipped"])
 def test_empty_pass_that_cannot_replace_a_missing_one_raises_on_all(hvd, case):

@@ -119,7 +119,7 @@ class _Rounds:
                     member.reducer.discard()
             raise
         if has_pass and combined & _Flag.PAST_PASSES:
-            raise _unmatched_pass_error(own, process_set)
+            raise _unmatched_pass_error(own, place, process_set)
         if error is not None:
             raise error
         self._record(selected, caller, own, combined)
@@ -333,9 +333,17 @@ def _after_shortage(members: list[Member], error: SharedOutOfMemoryError) -> Exc
     return error.for_script()
 
 
-def _unmatched_pass_error(own: int, process_set: ProcessSet) -> UsageError:
+def _unmatched_pass_error(own: int, place: Place | None, process_set: ProcessSet) -> UsageError:
+    is_behind = bool(own & _Flag.PAST_PASSES)
     ahead = _ranks_where(bool(own & _Flag.IN_PASS), process_set)
-    behind = _ranks_where(bool(own & _Flag.PAST_PASSES), process_set)
+    behind = _ranks_where(is_behind, process_set)
+    if readers := _ranks_where(is_behind and place is Place.READ, process_set):
+        return UsageError(
+            "optimizer.param_groups: reading accumulated gradients through it averages them, and "
+            f"is collective. The read on {readers} has met a further backward pass on {ahead}. "
+            "Read the local gradients through model.parameters(), or make the same reads and "
+            "backward passes on all ranks"
+        )
     return UsageError(
         f"backward(): this step has more backward passes on {ahead} than on {behind}, including "
         f"those that have raised an exception. {BACKWARD_PASS_REMEDY}"
@@ -343,9 +351,11 @@ def _unmatched_pass_error(own: int, process_set: ProcessSet) -> UsageError:
 
 
 def _ranks_where(condition: bool, process_set: ProcessSet) -> str:
+    """Names the ranks on which the condition holds; "" if there are none. Collective."""
     own = [condition and rank == process_set.rank() for rank in range(len(process_set.ranks))]
     found = allreduce_max(own, process_set, f"{_NAME}.ranks")
-    return ranks_text([rank for rank, holds in zip(process_set.ranks, found, strict=True) if holds])
+    ranks = [rank for rank, holds in zip(process_set.ranks, found, strict=True) if holds]
+    return ranks_text(ranks) if ranks else ""
 
 
 def _after_join(set_id: int) -> None:
