@@ -25,6 +25,7 @@ from benchmarks.goals import (
     cluster_goals,
     gpu_goals,
     host_goals,
+    many_core_goals,
     network_goals,
     recovery_goals,
     report,
@@ -47,7 +48,13 @@ def goals_of(*modules: ModuleType) -> dict[str, GoalFunction]:
 # Each suite saves the figures that a page shows in results/SUITE.json.
 SUITES = {
     "comparisons": goals_of(
-        scaling_goals, step_cost_goals, network_goals, cluster_goals, host_goals, recovery_goals
+        scaling_goals,
+        step_cost_goals,
+        many_core_goals,
+        network_goals,
+        cluster_goals,
+        host_goals,
+        recovery_goals,
     ),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
@@ -105,6 +112,9 @@ def parse_arguments() -> argparse.Namespace:
         help="omit a library from the steps between hosts, except in T10; repeatable: %(choices)s. "
         f"'{results.REFERENCE}' omits every variant on the earlier version, also on one host",
     )
+    parser.add_argument(
+        "--profile", action="store_true", help="print the CPU time of each thread in T14"
+    )
     args = parser.parse_args()
     args.goals = [name for each in args.goals for name in SUITES.get(each, [each])]
     for name, _, selection in (each.partition(":") for each in args.goals):
@@ -142,7 +152,12 @@ def main() -> int:
         for variable in [name for name in os.environ if name.startswith(("HORA_", "OMP_"))]:
             del os.environ[variable]
     bench = Bench(
-        args.quick, args.seconds, args.reference_python, turns=args.turns, omitted=args.omit
+        args.quick,
+        args.seconds,
+        args.reference_python,
+        turns=args.turns,
+        omitted=args.omit,
+        prints_profiles=args.profile,
     )
     run = results.describe_run()
     summary = []

@@ -18,12 +18,14 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
+from benchmarks.cluster import many_cores
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import TIMEOUT_S, JobError, Ranks, fork_ranks
 from benchmarks.goals import peers, worker
 from benchmarks.goals.results import ROOT
 
 SERVER_PORT = 29_750
+HOROVOD_CYCLE_MS = 1  # Horovod's default
 QUIET = {"HORA_LOG_LEVEL": "error"}  # every job on emulated hosts would describe its start
 WORKER = ("-c", "from benchmarks.goals.worker import main; main()")
 # Takes the place of ssh. Launchers put options before and after the host.
@@ -177,9 +179,13 @@ def _command(spec: JobSpec, *horarun_options: str) -> list[str]:
     return ["env", *variables, *horarun, *horarun_options, python, *WORKER]
 
 
-def _horovod_command(*mpiexec_options: str) -> list[str]:
+def _horovod_command(*mpiexec_options: str, cores: int = 0) -> list[str]:
     prefix = peers.install_horovod()
     variables = [f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1", peers.HOROVOD_WARNINGS]
+    if cores:
+        variables += [peers.preload("many_cores", "sleeping_poll")]
+        variables += map("=".join, many_cores.variables(cores).items())
+        variables += [f"HOROVOD_CYCLE_TIME={HOROVOD_CYCLE_MS * many_cores.SLOWDOWN}"]
     mpiexec = [f"{prefix}/bin/mpiexec", *mpiexec_options]
     return ["env", *variables, *mpiexec, f"{prefix}/bin/python", *WORKER]
 
@@ -208,12 +214,16 @@ def login_shell(
 
 @contextmanager
 def launch_horovod(
-    network: Network, *, ranks_per_host: int = 1, divides_cores: bool = False
+    network: Network, *, ranks_per_host: int = 1, divides_cores: bool = False, cores: int = 0
 ) -> Iterator[Ranks]:
-    """Yields ranks on each host, which have the interpreter of the real Horovod."""
+    """Yields ranks on each host, which have the interpreter of the real Horovod.
+
+    If ``cores`` is not 0, each rank has that many emulated cores.
+    """
     size = ranks_per_host * len(network.names)
     hosts = ",".join(f"{name}:{ranks_per_host}" for name in network.names)
-    command = peers.horovod_variables() + _horovod_command("-hosts", hosts, "-n", str(size))
+    command = peers.horovod_variables()
+    command += _horovod_command("-hosts", hosts, "-n", str(size), cores=cores)
     with (
         login_shell(network, divides_cores=divides_cores) as on_h1,
         _launch([*on_h1, *command], size, SuspendedRanks()) as ranks,
@@ -237,9 +247,9 @@ def launch_mpi(network: Network, name: str) -> Iterator[Ranks]:
 
 
 @contextmanager
-def launch_parent(python: str) -> Iterator[Ranks]:
+def launch_parent(python: str, *variables: str) -> Iterator[Ranks]:
     """Yields a process of another interpreter, for the argument ``parent`` of ``fork_ranks``."""
-    command = ["env", f"PYTHONPATH={peers.python_path()}", python, *WORKER]
+    command = ["env", f"PYTHONPATH={peers.python_path()}", *variables, python, *WORKER]
     with _launch(command, 1, Ranks()) as parent:
         yield parent
 

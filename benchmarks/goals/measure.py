@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -78,13 +79,14 @@ class Outcome:
 class Bench(ExitStack):
     """Measures goals, one at a time, and prints their figures and checks.
 
-    As a context manager, it stops the process of ``reference_parent`` on exit.
+    As a context manager, it stops the processes of ``parent`` on exit.
 
     Attributes:
         is_quick: Sizes and repetitions are only large enough to test a measurement.
         reference_python: An interpreter with the earlier version of hora, or "".
         turns: Overrides the number of turns between hosts, and of kills.
         omitted: The libraries that take no turns between hosts.
+        prints_profiles: Goals that measure the CPU time of each thread print it.
         on_record: Receives each row as soon as it is measured.
         jobs: The jobs of the current goal.
         shared: Figures that several goals use.
@@ -99,12 +101,14 @@ class Bench(ExitStack):
         *,
         turns: int | None = None,
         omitted: Sequence[str] = (),
+        prints_profiles: bool = False,
     ) -> None:
         super().__init__()
         self.is_quick = is_quick
         self.reference_python = reference_python
         self.turns = turns
         self.omitted = omitted
+        self.prints_profiles = prints_profiles
         self.on_record: Callable[[Tables], None] = lambda _: None
         self.jobs = JobPool()
         self.shared: dict[Any, Any] = {}
@@ -112,7 +116,7 @@ class Bench(ExitStack):
         self._seconds = seconds  # overrides the duration of every row
         self._outcome = Outcome()
         self._selection = ""
-        self._parent: Ranks | None = None
+        self._parents: dict[tuple[str, ...], Ranks] = {}
 
     def measure(self, function: GoalFunction, selection: str = "") -> Outcome:
         """Runs the rows of a goal whose names contain ``selection``, and stops its jobs."""
@@ -127,12 +131,21 @@ class Bench(ExitStack):
         """Returns whether the current goal should measure a row."""
         return self._selection in case
 
-    def reference_parent(self) -> Ranks:
-        """Returns the process that forks the ranks of the earlier version, for all goals."""
-        if not (self._parent and self._parent.connections):
-            self._parent = self.enter_context(launch_parent(self.reference_python))
-            print(f"{'':14}{REFERENCE}: {self._parent.call(worker.describe_hora)[0]}", flush=True)
-        return self._parent
+    def parent(self, is_reference: bool, *variables: str) -> Ranks | None:
+        """Returns the process that forks ranks for all goals, or None if this process does.
+
+        Args:
+            is_reference: Whether the ranks have the earlier version of hora.
+            *variables: Assignments that must precede the start of the interpreter.
+        """
+        if not (is_reference or variables):
+            return None
+        key = (self.reference_python if is_reference else sys.executable, *variables)
+        if key not in self._parents or not self._parents[key].connections:
+            parent = self._parents[key] = self.enter_context(launch_parent(*key))
+            if is_reference:
+                print(f"{'':14}{REFERENCE}: {parent.call(worker.describe_hora)[0]}", flush=True)
+        return self._parents[key]
 
     @contextmanager
     def part(self) -> Iterator[None]:

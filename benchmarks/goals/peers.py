@@ -90,8 +90,8 @@ def preload(*names: str) -> str:
     FOLDER.mkdir(parents=True, exist_ok=True)
     libraries = [FOLDER / f"{name}.so" for name in names]
     for library in libraries:
-        if not library.exists():
-            source = ROOT / "benchmarks" / "cluster" / f"{library.stem}.c"
+        source = ROOT / "benchmarks" / "cluster" / f"{library.stem}.c"
+        if not library.exists() or library.stat().st_mtime < source.stat().st_mtime:
             _run_installer(source.name, "cc", "-O2", "-shared", "-fPIC", "-o", library, source)
     return f"LD_PRELOAD={':'.join(map(str, libraries))}"
 

@@ -10,6 +10,8 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
+from operator import methodcaller
 from typing import Any
 
 import torch
@@ -27,7 +29,7 @@ USED_ROWS = 16  # a batch uses one in this many rows of an embedding
 WRAPPED = "wrap_optimizer"
 SYNCHRONIZED = "synchronize()"  # a DistributedOptimizer in a script that could clip its gradients
 
-_steps: list[Call] = []  # runs a step, and returns a checksum of its result
+_steps: list[Call] = []  # runs a step, returns a checksum of its result, and may reset its input
 _script = ""  # WRAPPED, SYNCHRONIZED, or "" for a plain script
 
 
@@ -143,11 +145,11 @@ def _distribute(
     return model, optimizer
 
 
-def prepare_emulated(gradients: Gradients, step_s: float) -> None:
-    """Selects a step that sleeps for ``step_s`` instead of computing."""
+def prepare_emulated(gradients: Gradients, step_s: float, warmup_steps: int = 0) -> None:
+    """Selects a step that sleeps for ``step_s`` instead of computing. A warmup does not sleep."""
     bucket_mb = DDP_BUCKET_MB / gradients.divisor
-    model = _SleepingModel(gradients, step_s)
-    model, optimizer = _distribute(model, _NoUpdate(model.parameters()), bucket_cap_mb=bucket_mb)
+    module = _SleepingModel(gradients, step_s=0)
+    model, optimizer = _distribute(module, _NoUpdate(module.parameters()), bucket_cap_mb=bucket_mb)
 
     def step() -> None:
         optimizer.zero_grad()
@@ -164,6 +166,9 @@ def prepare_emulated(gradients: Gradients, step_s: float) -> None:
                 raise AssertionError(f"the gradient of parameter {index} is not the average")
         return mean.item()
 
+    for _ in range(warmup_steps):
+        step()
+    module.step_s = step_s
     _steps[:] = step, check
 
 
@@ -193,6 +198,47 @@ def prepare_allreduce(nbytes: int) -> None:
     else:
         call = collectives.dist_call("all_reduce", tensor, tensor, dist.group.WORLD)
     _steps[:] = collectives.checked("allreduce", call, tensor, tensor), lambda: tensor.sum().item()
+
+
+def prepare_sum(nbytes: int, background_tensors: int, poll_interval_s: float) -> None:
+    """Selects a sum in place, whose result ``checksum`` checks if ``reset`` has preceded it.
+
+    Args:
+        nbytes: The size of the whole sum.
+        background_tensors: The number of asynchronous allreduces, or 0 for one blocking call.
+        poll_interval_s: How long the caller sleeps between polls. A caller that waited in the
+            library could take part in the transfer, which a backward pass does not.
+    """
+    source = collectives.input_of(worker.rank, nbytes // 4)
+    expected = collectives.expected_output("allreduce", len(source))
+    tensor = source.clone()
+    if hvd := worker.hvd:
+        blocking = collectives.hvd_call("allreduce", tensor)
+        start, poll, wait = partial(hvd.allreduce_async_, op=hvd.Sum), hvd.poll, hvd.synchronize
+    else:
+        blocking = partial(dist.all_reduce, tensor)
+        start = partial(dist.all_reduce, async_op=True)
+        poll, wait = methodcaller("is_completed"), methodcaller("wait")
+
+    def in_background() -> None:
+        for handle in [start(part) for part in tensor.chunk(background_tensors)]:
+            while not poll(handle):
+                time.sleep(poll_interval_s)
+            wait(handle)
+
+    def check() -> float:
+        if not torch.equal(tensor, expected):
+            raise AssertionError(f"allreduce of {nbytes} bytes returned a wrong result")
+        return tensor[0].item()
+
+    step = in_background if background_tensors else blocking
+    _steps[:] = step, check, partial(tensor.copy_, source)
+
+
+def reset() -> None:
+    """Restores the input of a step that overwrites it."""
+    for restore in _steps[2:]:
+        restore()
 
 
 def run_at(start: float) -> Sample:

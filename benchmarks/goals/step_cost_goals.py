@@ -38,10 +38,10 @@ def added_times(times: Samples, divisor: int = 1) -> Samples:
     }
 
 
-def record_added(bench: Bench, table: str, case: str, added: Samples) -> Figures:
-    """Records and returns the means of ``added``, with their intervals and their differences."""
-    figures = Figures(added, PAIRS)
-    margins = {name: paired.estimate(each).margin for name, each in added.items()}
+def record_means(bench: Bench, table: str, case: str, times: Samples) -> Figures:
+    """Records and returns the means of ``times``, with their intervals and their differences."""
+    figures = Figures(times, PAIRS)
+    margins = {name: paired.estimate(each).margin for name, each in times.items()}
     bench.record(table, case, figures, margins=margins)
     return figures
 
@@ -83,7 +83,7 @@ def time_added_per_gradient(bench: Bench) -> None:
     for layout in filter(bench.selects, LAYOUTS):
         for table, by_count in measure_gradient_costs(bench, LAYOUTS[layout]).items():
             for count, added in by_count.items():
-                figures = record_added(bench, table, f"{layout}, {count:,} parameters", added)
+                figures = record_means(bench, table, f"{layout}, {count:,} parameters", added)
                 check_difference(bench, figures, "hora", DDP_ON_GLOO)
             (few, small), (many, large) = by_count.items()
             growth = {name: paired.difference(large[name], small[name]) for name in small}
@@ -105,7 +105,7 @@ def time_added_by_transfer(bench: Bench) -> None:
         for job in started.values():
             job.call(scaling_steps.prepare_real, workload)
         added = added_times(time_steps(bench, started, TRANSFER_SCHEDULE).seconds)
-    record_added(bench, "transfer-time", "50 MB, 10 Gbit/s", added)
+    record_means(bench, "transfer-time", "50 MB, 10 Gbit/s", added)
     if gloo := added.pop(DDP_ON_GLOO, None):
         ratios = {name: paired.ratio(each, gloo) for name, each in added.items()}
         record_estimates(bench, "transfer-time", f"over that of {DDP_ON_GLOO}", ratios, "×")

@@ -10,13 +10,14 @@ import itertools
 import random
 import statistics
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 
+from benchmarks.cluster import many_cores
 from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks
-from benchmarks.goals import jobs, scaling_steps
+from benchmarks.goals import jobs, peers, scaling_steps
 from benchmarks.goals.measure import Bench
 from benchmarks.goals.paired import MIN_TURNS, Samples
 from benchmarks.goals.results import (
@@ -92,22 +93,36 @@ class Steps:
 
 @contextmanager
 def start_job(
-    bench: Bench, network: Network, name: str, ranks_per_host: int = 1, divides_cores: bool = False
+    bench: Bench,
+    network: Network,
+    name: str,
+    ranks_per_host: int = 1,
+    divides_cores: bool = False,
+    *,
+    cores: int = 0,
 ) -> Iterator[Ranks]:
-    """Yields the initialized job of one of ``LIBRARIES``."""
+    """Yields the initialized job of one of ``LIBRARIES``.
+
+    If ``cores`` is not 0, each rank has that many emulated cores.
+    """
     library = LIBRARIES[name]
     if library.is_horovod:
         ranks = jobs.launch_horovod(
-            network, ranks_per_host=ranks_per_host, divides_cores=divides_cores
+            network, ranks_per_host=ranks_per_host, divides_cores=divides_cores, cores=cores
         )
     else:
+        variables = jobs.QUIET | {"HORA_RACKS": network.racks()} | dict(library.variables)
+        preload = []
+        if cores:
+            variables |= many_cores.variables(cores)
+            preload.append(peers.preload("many_cores"))
         ranks = fork_ranks(
             network,
             [ranks_per_host] * len(network.names),
-            jobs.QUIET | {"HORA_RACKS": network.racks()} | dict(library.variables),
+            variables,
             divides_cores=divides_cores,
             timeout_s=600,
-            parent=bench.reference_parent() if library.is_reference else None,
+            parent=bench.parent(library.is_reference, *preload),
         )
     with ranks as job:
         job.call(scaling_steps.init, library.api, library.script)
@@ -122,6 +137,7 @@ def start_jobs(
     *,
     ranks_per_host: int = 1,
     divides_cores: bool = False,
+    cores: int = 0,
 ) -> Iterator[dict[str, Ranks]]:
     """Yields an initialized job for each library that is available and not omitted.
 
@@ -136,7 +152,7 @@ def start_jobs(
     started = {}
     with ExitStack() as stack:
         for name in names:
-            job = start_job(bench, network, name, ranks_per_host, divides_cores)
+            job = start_job(bench, network, name, ranks_per_host, divides_cores, cores=cores)
             if LIBRARIES[name].is_horovod:
                 with bench.part():
                     started[name] = stack.enter_context(job)
@@ -145,14 +161,24 @@ def start_jobs(
         yield started
 
 
-def time_steps(bench: Bench, started: dict[str, Ranks], schedule: Schedule) -> Steps:
+def _run_step(job: Ranks, pause_s: float) -> list[scaling_steps.Sample]:
+    return job.call(scaling_steps.run_at, time.monotonic() + pause_s)
+
+
+def time_steps(
+    bench: Bench,
+    started: dict[str, Ranks],
+    schedule: Schedule,
+    run_step: Callable[[Ranks, float], list[scaling_steps.Sample]] = _run_step,
+) -> Steps:
     """Lets the jobs take turns with their prepared step, checks the results and frees the step.
 
     Each turn has a random order, so that no library always has the same position or predecessor.
+    ``run_step`` runs one step of a job after a pause, and returns the sample of each rank.
     """
 
     def run(name: str) -> list[scaling_steps.Sample]:
-        return started[name].call(scaling_steps.run_at, time.monotonic() + schedule.pause_s)
+        return run_step(started[name], schedule.pause_s)
 
     if bench.is_quick:
         schedule = Schedule(MIN_TURNS, warmup_steps=0)

@@ -20,8 +20,9 @@ pytest.importorskip("torch")
 
 from benchmarks.cluster.network import unavailable_reason
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
+from benchmarks.goals.many_core_goals import CASES, EIGHT_CORES, hosts_with_many_cores
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.results import EARLIER
+from benchmarks.goals.results import DDP_ON_GLOO, EARLIER, WITHOUT_TLS
 from benchmarks.goals.scaling_goals import compared, scaling_on_switch
 
 TIMEOUT_S = 300
@@ -113,6 +114,20 @@ def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypat
     assert not bench.has_failed
     assert traffic.keys() == {*compared(bench), *EARLIER.values()} - {"Horovod"}
     assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
+
+
+def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with Bench(is_quick=True, omitted=["Horovod"], prints_profiles=True) as bench:
+        outcome = bench.measure(hosts_with_many_cores, "8 cores")
+    assert not outcome.states & {"FAILED", "incomplete"}
+    for case in CASES:
+        cpu = outcome.tables["many-cores-cpu"][EIGHT_CORES.row(case)].values
+        assert cpu.keys() == {"hora", WITHOUT_TLS, DDP_ON_GLOO} and min(cpu.values()) > 0
+    output = capfd.readouterr().out
+    assert output.count("speed over Gloo's") == len(CASES)
+    assert output.count(" main ") == len(CASES) * len(cpu)
 
 
 def test_cluster_goals_run_on_a_few_hosts():
