@@ -94,7 +94,11 @@ def wrap_optimizer(
     rounds.register(passes)
     watch_steps(model, passes)
     tensors = named | dict(model.named_buffers())
-    stages.run_if_together(partial(_broadcast_state, optimizer, tensors, process_set), process_set)
+    broadcast = partial(_broadcast_state, optimizer, tensors, process_set)
+    # PyTorch 2.13 imports a module in its first range. In a profiled step, that import would leave
+    # an event with a dangling name.
+    with torch.profiler.record_function("hora::wrap_optimizer"):
+        stages.run_if_together(broadcast, process_set)
     for path, module in model.named_modules():
         if any(map(is_lazy, _own_tensors(module, path).values())):
             _BroadcastOnFirstUse(module, path, process_set)

@@ -92,6 +92,26 @@ def test_every_replacement_keeps_the_signature_of_its_original():
     assert faults.keys() == modules_with_a_patch() - others
 
 
+def test_profile_of_the_first_steps_has_no_event_of_an_import():
+    """PyTorch's tracer reads the name of such an event from freed memory."""
+    text = """
+import hora.torch as hvd
+
+hvd.init()
+model = torch.nn.Linear(4, 2)
+optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+with torch.profiler.profile(with_stack=True) as profile:
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.ones(3, 4)).sum().backward()
+        optimizer.step()
+print(*{event.name for event in profile.events()}, sep="\\n")
+"""
+    names = run_program(text, ranks=2).stdout
+    assert "Optimizer.step#SGD.step" in names
+    assert "exec_module" not in names
+
+
 _CHANGES = Path(__file__).with_name("changed_functions_program.py").read_text()
 
 
