@@ -17,7 +17,7 @@ PROGRAM = r"""
 
 static void* Compute(void* mutex) {
   pthread_mutex_lock(mutex);
-  for (volatile int count = 0; count < 2000000; ++count) continue;
+  for (volatile int count = 0; count < 20000000; ++count) continue;
   pthread_mutex_unlock(mutex);
   return NULL;
 }
