@@ -10,7 +10,7 @@ from typing import ClassVar
 from hora import _core, runtime
 from hora._internal.script_warnings import script_frames
 from hora.core.ops import reset_count
-from hora.data.dataset_digest import dataset_digest, warn_about_datasets
+from hora.data.dataset_digest import dataset_digest, dataset_length, warn_about_datasets
 
 _MAX_LENGTHS = 16  # per position, because a script may pass a growing dataset in each step
 _LIFETIME_S = 30 * 24 * 3600.0
@@ -31,7 +31,7 @@ class DatasetCheck:
     A call blocks for at most two requests. If rank 0 does not answer, nothing is compared.
     """
 
-    _lengths: ClassVar[dict[str, set[int]]] = {}  # of the datasets passed at each position
+    _lengths: ClassVar[dict[str, set[int | None]]] = {}  # of the datasets passed at each position
 
     def __init__(self, key: str) -> None:
         self._key = key
@@ -47,10 +47,11 @@ class DatasetCheck:
         ]
         position = blake2b(repr(lines).encode(), digest_size=8).hexdigest()
         lengths = cls._lengths.setdefault(position, set())
-        if len(dataset) in lengths or len(lengths) == _MAX_LENGTHS:
+        length = dataset_length(dataset)
+        if length in lengths or len(lengths) == _MAX_LENGTHS:
             return None
-        key = f"dataset {position} {len(dataset) if lengths else 'first'}"
-        lengths.add(len(dataset))
+        key = f"dataset {position} {length if lengths else 'first'}"
+        lengths.add(length)
         return cls(key)
 
     def publish(self, dataset: Sized) -> None:

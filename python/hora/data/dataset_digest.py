@@ -1,21 +1,23 @@
 """A digest with which the ranks compare their datasets, and the warning about a difference.
 
 The digest never calls ``__getitem__`` of a script's dataset, which may be slow or draw random
-numbers. It reads a bounded number of stored values from the kinds of dataset that it knows.
+numbers. It reads a bounded number of stored values from the kinds of dataset that it knows, and
+omits what it cannot read, because the comparison only serves a warning.
 """
 
 from __future__ import annotations
 
-import copy
 import math
 import operator
 import sys
+from array import array
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from itertools import islice, pairwise
 from typing import Any
 
+import numpy
 import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
@@ -36,9 +38,17 @@ def dataset_digest(dataset: object) -> str:
     It covers the length, and evenly spaced samples of each ``Subset``, ``TensorDataset`` and
     Hugging Face dataset in ``dataset``. Different datasets may thus have the same digest.
     """
-    contents = [_contents(part) for part in islice(_parts(dataset), _MAX_PARTS)]
-    summary = [_length(dataset), *filter(None, contents)]
+    contents = [_read(_contents, part) for part in islice(_parts(dataset), _MAX_PARTS)]
+    summary = [dataset_length(dataset), *filter(None, contents)]
     return blake2b(repr(summary).encode(), digest_size=8).hexdigest()
+
+
+def dataset_length(dataset: Any) -> int | None:
+    """Returns the length of a dataset, or None if it raises."""
+    try:
+        return len(dataset)
+    except Exception:
+        return None
 
 
 def warn_about_datasets(ranks: str) -> None:
@@ -47,10 +57,19 @@ def warn_about_datasets(ranks: str) -> None:
         f"ranks {ranks} have different datasets, so some samples are skipped and others repeated, "
         "and one rank may train on the validation samples of another. Before you create, shuffle "
         "or split the dataset, call torch.manual_seed(0), numpy.random.seed(0) and random.seed(0) "
-        "on all ranks, or pass a seed to the split. If each rank has its own data on purpose, read "
-        "it with a plain DataLoader",
+        "on all ranks, or pass a seed to the split. If the labels or samples follow the order of a "
+        "set of strings, sort it, or start all ranks with PYTHONHASHSEED=0. If each rank has its "
+        "own data on purpose, read it with a plain DataLoader",
         RuntimeWarning,
     )
+
+
+def _read(function: Callable[[Any], list[Any]], dataset: Any) -> list[Any]:
+    """Returns no values if ``function`` raises, as it may for a subclass with other attributes."""
+    try:
+        return function(dataset)
+    except Exception:
+        return []
 
 
 def _parts(dataset: Any) -> Iterator[Any]:
@@ -61,17 +80,17 @@ def _parts(dataset: Any) -> Iterator[Any]:
         if id(part) not in visited:
             visited.add(id(part))
             yield part
-            pending.extend(_inner_datasets(part))
+            pending.extend(_read(_inner_datasets, part))
 
 
 def _inner_datasets(dataset: Any) -> list[Any]:
     if isinstance(dataset, ConcatDataset):
-        return [dataset.datasets[index] for index in _spaced(len(dataset.datasets), _MAX_PARTS)]
+        return _spaced_items(vars(dataset)["datasets"], _MAX_PARTS)
     inner = []
     for value in getattr(dataset, "__dict__", {}).values():
         if isinstance(value, TensorDataset) or _is_hugging_face(value):
             # A wrapper's attribute with another length may be a cache, such as the current file.
-            if isinstance(dataset, Subset) or _length(value) == _length(dataset):
+            if isinstance(dataset, Subset) or dataset_length(value) == dataset_length(dataset):
                 inner.append(value)
         elif isinstance(value, Dataset):
             inner.append(value)
@@ -79,15 +98,12 @@ def _inner_datasets(dataset: Any) -> list[Any]:
 
 
 def _is_hugging_face(dataset: Any) -> bool:
+    return isinstance(dataset, _hugging_face_class() or ())
+
+
+def _hugging_face_class() -> Any:
     """Does not import the package, and does not mistake a script's ``datasets.py`` for it."""
-    return isinstance(dataset, getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", ()))
-
-
-def _length(dataset: Any) -> int | None:
-    try:
-        return len(dataset)
-    except (TypeError, NotImplementedError):
-        return None
+    return getattr(sys.modules.get("datasets.arrow_dataset"), "Dataset", None)
 
 
 def _spaced(length: int, count: int) -> range:
@@ -95,24 +111,25 @@ def _spaced(length: int, count: int) -> range:
     return range(0, length, max(1, math.ceil(length / count)))
 
 
+def _spaced_items(items: Any, count: int) -> list[Any]:
+    """Returns evenly spaced items, or none if the script may have defined how they are read."""
+    if type(items).__module__.partition(".")[0] == "pandas":
+        items = items.to_numpy()
+    if type(items) not in (list, tuple, range, array, numpy.ndarray, numpy.memmap, torch.Tensor):
+        return []
+    return [items[index] for index in _spaced(len(items), count)]
+
+
 def _contents(dataset: Any) -> list[Any]:
     """Returns the compared values of one dataset, without those of its inner datasets."""
     if isinstance(dataset, Subset):
-        return _subset_indices(dataset.indices)
+        return list(map(operator.index, _spaced_items(vars(dataset)["indices"], _MAX_INDICES)))
     if isinstance(dataset, TensorDataset):
-        tensors = getattr(dataset, "tensors", ())  # a subclass may store its samples elsewhere
-        return [_summarize(_tensor_rows(tensor)) for tensor in islice(tensors, _MAX_COLUMNS)]
+        tensors = _spaced_items(vars(dataset)["tensors"], _MAX_COLUMNS)
+        return [_summarize(_tensor_rows(tensor)) for tensor in tensors]
     if _is_hugging_face(dataset):
         return [_summarize(rows) for rows in _arrow_columns(dataset)]
     return []
-
-
-def _subset_indices(indices: Sequence[Any]) -> list[int]:
-    """Returns evenly spaced indices, or none if the dataset has keys other than integers."""
-    try:
-        return [operator.index(indices[index]) for index in _spaced(len(indices), _MAX_INDICES)]
-    except TypeError:
-        return []
 
 
 def _tensor_rows(tensor: Any) -> list[list[Any]]:
@@ -134,12 +151,14 @@ def _arrow_columns(dataset: Any) -> Iterator[list[list[Any]]]:
     The dataset's own fingerprint is unsuitable: it depends on paths and on how the dataset was
     computed, and it is random if a transform cannot be pickled.
     """
-    if not len(dataset):
+    raw = object.__new__(_hugging_face_class())  # a copy without the methods of a subclass
+    vars(raw).update(vars(dataset))
+    if not len(raw):
         return
-    raw = copy.copy(dataset)
+    columns = raw.format["columns"]
     raw.set_format("arrow")  # neither decodes images nor runs the script's transform
-    table = raw[list(_spaced(len(dataset), _MAX_ROWS))]
-    for name in sorted({*dataset.format["columns"]} & {*table.column_names})[:_MAX_COLUMNS]:
+    table = raw[list(_spaced(len(raw), _MAX_ROWS))]
+    for name in sorted({*columns} & {*table.column_names})[:_MAX_COLUMNS]:
         yield [_arrow_values(scalar, _MAX_VALUES) for scalar in table[name]]
 
 

@@ -62,17 +62,20 @@ class DataDigest(NamedTuple):
 
 def data_digest(datasets: Sequence[Any]) -> DataDigest:
     """Returns the digest of datasets that the training has not started to read."""
-    digests = []
-    is_complete = True
-    for dataset in datasets:
+    parts = list(map(_dataset_digest, datasets))
+    is_complete = all(part.is_complete for part in parts)
+    return DataDigest(digest_of([part.digest for part in parts]), is_complete)
+
+
+def _dataset_digest(dataset: Any) -> DataDigest:
+    try:
         if hasattr(dataset, "hora_fingerprint"):
-            digests.append(attributes_digest(dataset.hora_fingerprint))
-        elif samples := _samples_digest(dataset):
-            digests.append(samples)
-        else:
-            digests.append(attributes_digest(dataset))
-            is_complete = False
-    return DataDigest(digest_of(digests), is_complete)
+            return DataDigest(attributes_digest(dataset.hora_fingerprint), True)
+        if samples := _samples_digest(dataset):
+            return DataDigest(samples, True)
+        return DataDigest(attributes_digest(dataset), False)
+    except Exception:  # the script's __getattr__ or __repr__ may raise
+        return DataDigest(type(dataset).__name__, False)
 
 
 def _samples_digest(dataset: Any) -> str | None:

@@ -9,6 +9,7 @@ import numpy
 import pytest
 from hora.data.dataset_digest import dataset_digest
 from regression import needs
+from torch.utils.data import Subset
 
 pytestmark = [pytest.mark.full, needs("datasets")]
 
@@ -68,6 +69,29 @@ def test_digest_leaves_the_transform_and_the_generators_alone(datasets):
     dataset_digest(dataset)
     assert states() == before
     assert list(dataset[0]) == ["noise"]
+
+
+def test_digest_calls_no_method_of_a_subclass(datasets):
+    calls = []
+
+    class WithLabels(datasets.Dataset):
+        def __getitem__(self, index):
+            calls.append(index)
+            sample = super().__getitem__(index)
+            sample["labels"] = sample["tokens"]
+            return sample
+
+        def set_format(self, *arguments):
+            calls.append(arguments)
+
+    plain = datasets.Dataset.from_dict(COLUMNS)
+    assert dataset_digest(WithLabels(plain.data)) == dataset_digest(plain)
+    assert not calls
+
+
+def test_digest_reads_the_indices_of_a_series_by_position():
+    series = importlib.import_module("pandas").Series([7, 3, 5], index=[10, 11, 12])
+    assert dataset_digest(Subset(range(9), series)) == dataset_digest(Subset(range(9), [7, 3, 5]))
 
 
 def test_digest_accepts_an_empty_dataset(datasets):

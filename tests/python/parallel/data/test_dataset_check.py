@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.once, pytest.mark.filterwarnings("error::RuntimeWarnin
 
 MESSAGE = (
     "ranks 0 and 1 have different datasets.*torch.manual_seed.*numpy.random.seed.* random.seed"
+    ".*set of strings.*PYTHONHASHSEED=0"
 )
 
 

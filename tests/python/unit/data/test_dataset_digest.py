@@ -87,6 +87,50 @@ def test_digest_accepts_unusual_datasets():
         assert dataset_digest(dataset) == dataset_digest(dataset)
 
 
+class Recorded:
+    """A sequence of the script, which records the reads."""
+
+    def __init__(self):
+        self.reads = []
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        self.reads.append(index)
+        return range(4)[index]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [(Subset, "indices"), (TensorDataset, "tensors"), (ConcatDataset, "datasets")]
+)
+def test_digest_accepts_subclasses_with_other_attributes_and_reads_none_of_their_items(kind, name):
+    class Own(kind):
+        def __init__(self, **attributes):
+            vars(self).update(attributes)
+
+        def __len__(self):
+            return 4
+
+    items = Recorded()
+    for dataset in Own(), Own(**{name: None}), Own(**{name: items}):
+        assert dataset_digest(dataset) == dataset_digest(range(4))
+    assert not items.reads
+
+
+def test_part_that_raises_leaves_the_other_parts_in_the_digest():
+    class Closed(Dataset):
+        def __len__(self):
+            raise OSError("the file is closed")
+
+    def digest(seed):
+        dataset = Closed()
+        dataset.first, dataset.second = Subset(range(9), ["a"]), Subset(range(120), order(seed))
+        return dataset_digest(dataset)
+
+    assert digest(0) == digest(0) != digest(1)
+
+
 def test_digest_of_a_huge_dataset_reads_few_values():
     huge = TensorDataset(torch.ones(()).expand(10**9, 1000, 1000))
     assert dataset_digest(ConcatDataset([Subset(huge, range(10**9)), huge]))
