@@ -46,7 +46,7 @@ class DistributedDataLoader(DataLoader[T_co]):
     of a loop over ``zip()``. A state from after that resumes in the next epoch. A state from before
     that, or from the handler of an exception, belongs to the last step, and resumes with an empty
     pass. Both warn, because the loader cannot tell whether the script has counted the epoch.
-    ``set_epoch`` after ``load_state_dict`` has precedence.
+    ``set_epoch`` after ``load_state_dict`` has precedence, and prevents these warnings.
 
     Args:
         dataset: A map-style dataset, the same on all ranks. The first pass warns if it finds a
@@ -142,7 +142,7 @@ class DistributedDataLoader(DataLoader[T_co]):
             self._advance_epoch(self._next_epoch)
             self._order._rewind_to(self._next_epoch)
         self._has_empty_iterator = self._resumes_at_end()
-        if self._has_empty_iterator:
+        if self._has_empty_iterator and not self._order._has_set_epoch:
             warn(
                 "DistributedDataLoader: this pass is empty, because the loaded state has no batch "
                 f"left in epoch {self._next_epoch}. That is right if the state was saved in the "
@@ -264,6 +264,7 @@ class DistributedDataLoader(DataLoader[T_co]):
     def set_epoch(self, epoch: int) -> None:
         """Sets the epoch of the next pass, for example on resuming. Each later pass adds one."""
         self._has_empty_iterator = False
+        self._order._has_set_epoch = True
         self._set_next_epoch(epoch)
         if epoch != self._order.epoch:
             self._order._rewind_to(epoch)

@@ -66,6 +66,7 @@ class DistributedSampler(Sampler[int]):
     _subset_check: DatasetCheck | None = None  # pickles contain this name
     _requested_epoch: int | None = None  # from set_epoch, until a DistributedDataLoader takes it
     _pending_epoch: int | None = None  # from set_epoch, until a pass starts
+    _has_set_epoch = False  # the script has called set_epoch, here or on the loader
     _has_records = False  # the script calls record
     _empty_passes = 0  # since a position at the end of the epoch was loaded
     # For elastic states: whether a pass is in progress, and what to call when the next one starts.
@@ -225,6 +226,7 @@ class DistributedSampler(Sampler[int]):
         The epoch of a loaded state resumes where it stopped; other epochs start from the beginning.
         """
         self._requested_epoch = self._pending_epoch = epoch
+        self._has_set_epoch = True
         self._rewind_to(epoch)
 
     def _rewind_to(self, epoch: int) -> None:

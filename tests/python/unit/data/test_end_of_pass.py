@@ -117,9 +117,19 @@ def test_set_epoch_resumes_a_break_in_the_last_step_at_the_end_of_its_epoch(make
     loader = make(reference.state_dict())
     (loader.sampler if through_sampler else loader).set_epoch(0)
     assert len(loader) == 0
-    with pytest.warns(RuntimeWarning, match=EMPTY):
-        assert with_for(loader) == []
+    assert with_for(loader) == []
     assert with_for(loader) == with_for(reference)
+
+
+@pytest.mark.parametrize("through_sampler", [False, True])
+def test_empty_pass_after_set_epoch_causes_no_warning(make, through_sampler):
+    reference = make()
+    loader = make(state_in_last_step(reference))
+    passes = []
+    for epoch in range(2):
+        (loader.sampler if through_sampler else loader).set_epoch(epoch)
+        passes.append(with_for(loader))
+    assert passes == [[], with_for(reference)]
 
 
 def test_set_epoch_resumes_a_state_with_an_open_iterator_in_the_next_epoch(make):
