@@ -55,6 +55,18 @@ def count_waits(simulator, function, *arguments) -> int:
     return (simulator.count_work() - before)["host_waits"]
 
 
+def test_sum_and_mean_of_a_wrapped_loader_do_not_wait(hvd, simulator):
+    def record(values):
+        results.append((loader.sum((values > 2).sum()), loader.mean(values.half().mean())))
+
+    batches, results = [range(8), range(8), range(5), [4]], []
+    loader = hvd.wrap_loader(torch.utils.data.DataLoader(range(8), batch_sampler=batches))
+    waits = [count_waits(simulator, record, batch.cuda()) for batch in loader]
+    assert waits[1:] == [0, 0, 0]  # the first call may create a communicator
+    assert all(each.is_cuda for pair in results for each in pair)
+    assert [(a.item(), b.item()) for a, b in results] == [(5, 3.5), (5, 3.5), (2, 2), (1, 4)]
+
+
 # What each loop does between backward() and step().
 LOOPS = {
     "zeroed results": zero_after_synchronize,

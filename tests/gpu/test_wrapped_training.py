@@ -43,7 +43,8 @@ def test_wrapped_loader_gathers_rows_and_warns_about_equal_dropout_on_gpus(hvd, 
             torch.rand(4, device="cuda")
             rows += loader.gather(batch.cuda()).tolist()
     assert rows == list(range(16))
-    assert len(caught) == (hvd.rank() == 0 and hvd.size() > 1)
+    draws = [each for each in caught if "same random numbers" in str(each.message)]
+    assert len(draws) == (hvd.rank() == 0 and hvd.size() > 1)
 
 
 def test_step_averages_running_statistics_of_every_device_and_dtype(hvd):

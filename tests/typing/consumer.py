@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import hora
 import hora.torch as hvd
 import torch
@@ -95,6 +97,12 @@ def converted_script(dataset: Dataset[int]) -> None:
         optimizer.set_weight(loader.part_size)
         with optimizer.no_sync():
             assert_type(loader.gather(torch.tensor(batch)), torch.Tensor)
+        scores, labels = loader.gather(torch.tensor(batch), ["label"])
+        assert_type(loader.gather({"scores": scores, "labels": labels}), dict[str, Any])
+        assert_type(loader.sum(torch.tensor(batch)), torch.Tensor)
+        assert_type(loader.sum(len(batch)), int)
+        assert_type(loader.mean(torch.tensor(batch)), torch.Tensor)
+        assert_type(loader.mean(len(batch)), float)
     assert_type(optimizer.backward_passes_per_step, int)
     loader.load_state_dict(loader.state_dict())
 

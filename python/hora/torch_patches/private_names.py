@@ -146,6 +146,7 @@ NAMES = {
         "torch.utils.data.dataloader": "_BaseDataLoaderIter.__init__ _BaseDataLoaderIter.__next__",
         "torch.utils.data.dataloader._BaseDataLoaderIter()": """
             _dataset _index_sampler _num_yielded _persistent_workers""",
+        "torch.utils.data.dataloader._MultiProcessingDataLoaderIter": "_try_put_index",
         "torch.utils._python_dispatch": "TorchDispatchMode",
     },
     # hora works without these: it tests for them, only sets them, or uses them in old versions

@@ -28,7 +28,7 @@ from hora.torch.loader.generators import (
     preserving_states,
     set_states,
 )
-from hora.torch.loader.messages import Exchange, serialize
+from hora.torch.loader.messages import Exchange, pack, serialize
 
 BATCHES_PER_MESSAGE = 16
 _pass_numbers = itertools.count()  # the messages of an abandoned pass may still be in flight
@@ -53,7 +53,12 @@ class Position:
 
 def checksum_of(batch: object) -> int:
     """Returns the checksum of a batch's keys."""
-    return crc32(serialize(batch))
+    return crc32(serialize(pack(batch)))
+
+
+def _has_checksum(batch: object, checksum: int) -> bool:
+    """Also accepts the checksum of release 0.7, which did not pack the batch."""
+    return checksum in (checksum_of(batch), crc32(serialize(batch)))
 
 
 class BatchStream:
@@ -61,6 +66,7 @@ class BatchStream:
 
     Every rank reads its own sampler just as far, so that the generators advance alike. Only the
     first batch waits for a round trip: each later message is sent while its predecessor is used.
+    Only ``start`` and ``next`` communicate, so the ranks must call them at the same points.
     """
 
     def __init__(
@@ -77,6 +83,7 @@ class BatchStream:
         self._generators = GLOBAL_GENERATORS | own_generators(loader)
         self._sampler: Iterator[Any] | None = None
         self._length: int | None = None  # see _length_if_end_draws
+        self._first: tuple[list[Any], bool] | None = None  # the content of the first message
         self._pass_name = ""
         self._ready: deque[Any] = deque()
         self._in_flight: Exchange | None = None
@@ -87,12 +94,38 @@ class BatchStream:
         self.position.states = [get_states(self._generators)]
         self._sampler = iter(self._loader._index_sampler)
 
+    def read_first(self) -> tuple[list[Any], bool]:
+        """Returns this rank's first batches, and whether they are the last. Reads them once."""
+        if self._first is None:
+            with DrawCheck.ignoring_draws():
+                self._length = _length_if_end_draws(self._loader)
+                batches, count = self._resume() if self._is_resumed else self._begin()
+            self._first = batches, len(batches) < count
+        return self._first
+
+    def start(self, depth: int) -> int:
+        """Exchanges the first message, and returns the largest ``depth`` of any rank."""
+        first, position, start = self.read_first(), self.position, None
+        if self._is_root:
+            progress = position.states, position.read, position.yielded, position.checksum
+            start = next(_pass_numbers), self._length, progress, _packed(*first)
+        own = runtime.rank(), self.dataset_digest, depth, start
+        is_needed = self._is_root or self.dataset_digest or depth
+        received = Exchange(self._name, own if is_needed else None, self._process_set).wait()
+        ranks, digests, depths, starts = zip(*received, strict=True)
+        number, self._length, progress, message = starts[0]
+        position.states, position.read, position.yielded, position.checksum = progress
+        self._pass_name = f"{self._name}.pass {number}"
+        self._receive(message)
+        different = [rank for rank, each in zip(ranks, digests, strict=True) if each != digests[0]]
+        if digests[0] and different:
+            warn_about_datasets(f"{ranks[0]} and {different[0]}")
+        return int(max(depths))
+
     def __iter__(self) -> BatchStream:
         return self
 
     def __next__(self) -> Any:
-        if not self._pass_name:
-            self._start()
         while not self._ready:
             if self._has_ended:
                 raise StopIteration
@@ -104,29 +137,12 @@ class BatchStream:
 
     def is_exhausted(self) -> bool:
         """Returns whether the last batch is known to have been taken. Starts no collective."""
+        if not self._pass_name:
+            return False
         if self._in_flight is not None and not self._ready:
             with suppress(HoraError):  # a script may save its state after a rank has failed
                 self._receive(*self._in_flight.wait())
         return not self._ready and (self._has_ended or self.position.read == self._length)
-
-    def _start(self) -> None:
-        position = self.position
-        with DrawCheck.ignoring_draws():
-            self._length = _length_if_end_draws(self._loader)
-            batches, count = self._resume() if self._is_resumed else self._begin()
-        start = None
-        if self._is_root:
-            progress = position.states, position.read, position.yielded, position.checksum
-            start = next(_pass_numbers), self._length, progress, batches, len(batches) < count
-        own = runtime.rank(), self.dataset_digest, start
-        is_needed = self._is_root or self.dataset_digest
-        received = Exchange(self._name, own if is_needed else None, self._process_set).wait()
-        (root, digest, (number, self._length, progress, batches, has_ended)), *others = received
-        position.states, position.read, position.yielded, position.checksum = progress
-        self._pass_name = f"{self._name}.pass {number}"
-        self._receive((batches, has_ended))
-        if digest and (different := [rank for rank, other, _ in others if other != digest]):
-            warn_about_datasets(f"{root} and {different[0]}")
 
     def _begin(self) -> tuple[list[Any], int]:
         """Returns the first batches, and how many it has requested."""
@@ -145,11 +161,11 @@ class BatchStream:
             self._sampler = iter(self._loader._index_sampler)
             set_states(self._generators, position.states[-1])
             last = itertools.islice(self._sampler, max(position.yielded - 1, 0), position.yielded)
-            checksums = [checksum_of(self._keys(batch)) for batch in last]
+            is_restored = any(_has_checksum(self._keys(each), position.checksum) for each in last)
             batches = self._read(read - position.yielded)
         if not read:  # the script had only called iter()
             return self._begin()
-        if self._is_root and position.yielded and checksums != [position.checksum]:
+        if self._is_root and position.yielded and not is_restored:
             warn(
                 "wrap_loader: cannot restore the sampler's order, so the pass continues after "
                 f"batch {position.yielded} of another order, and samples may be skipped or "
@@ -189,13 +205,17 @@ class BatchStream:
     def _send(self, count: int) -> Exchange:
         with DrawCheck.ignoring_draws():
             batches = self._read(count)
-        message = (batches, len(batches) < count) if self._is_root else None
+        message = _packed(batches, len(batches) < count) if self._is_root else None
         return Exchange(self._pass_name, message, self._process_set)
 
     def _receive(self, message: tuple[list[Any], bool]) -> None:
         batches, self._has_ended = message
         self._ready += batches
         self._in_flight = None
+
+
+def _packed(batches: list[Any], has_ended: bool) -> tuple[list[Any], bool]:
+    return list(map(pack, batches)), has_ended
 
 
 def _length_if_end_draws(loader: DataLoader[Any]) -> int | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import operator
 import pickle
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy
@@ -44,6 +46,44 @@ class _KeyPickler(pickle.Pickler):
 
 def _tensor(values: Any, dtype: torch.dtype) -> torch.Tensor:
     return torch.tensor(values, dtype=dtype, device="cpu")
+
+
+@dataclass(frozen=True)
+class _Scalars:
+    """A list of NumPy integers or of scalar tensors, which is pickled as one array."""
+
+    restore: Callable[[list[Any], Any], list[Any]]
+    values: list[Any]
+    dtype: str | torch.dtype
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.restore, (self.values, self.dtype)
+
+
+def _numpy_scalars(values: list[int], dtype: str) -> list[Any]:
+    return list(numpy.array(values, dtype))
+
+
+def _tensor_scalars(values: list[Any], dtype: torch.dtype) -> list[Any]:
+    return list(_tensor(values, dtype).unbind())
+
+
+def pack(batch: Any) -> Any:
+    """Returns a value that serializes faster than ``batch``, and deserializes to the same.
+
+    Pickling a NumPy integer or a tensor takes about a hundred times as long as pickling an int.
+    """
+    kinds = set(map(type, batch)) if isinstance(batch, list) else set()
+    if len(kinds) != 1:
+        return batch
+    first = batch[0]
+    if isinstance(first, numpy.integer):
+        scalars = _Scalars(_numpy_scalars, list(map(int, batch)), first.dtype.name)
+    elif kinds == {torch.Tensor} and {(x.dtype, x.ndim) for x in batch} == {(first.dtype, 0)}:
+        scalars = _Scalars(_tensor_scalars, list(map(torch.Tensor.item, batch)), first.dtype)
+    else:
+        return batch
+    return scalars if may_pickle(None) else scalars.values
 
 
 def serialize(value: object) -> bytes:

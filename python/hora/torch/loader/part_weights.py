@@ -4,19 +4,29 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from hora._internal.script_warnings import warn
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.loader.passes import Pass
-from hora.torch.optimizer.activity import activity
+from hora.torch.loader.prefetch_check import PrefetchCheck
+from hora.torch.loader.training_counts import counts
+from hora.torch.optimizer import activity
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-# The pass from which each optimizer has its weight.
-_sources: weakref.WeakKeyDictionary[DistributedOptimizer, weakref.ref[Pass]]
-_sources = weakref.WeakKeyDictionary()
+
+class _Source(NamedTuple):
+    """The pass from which an optimizer has got its latest rank weight."""
+
+    optimizer: weakref.ref[DistributedOptimizer]
+    current: weakref.ref[Pass]
+    check: PrefetchCheck  # the script may still use the batches after it has dropped the loader
+
+
+_sources: weakref.WeakKeyDictionary[GradientReducer, _Source] = weakref.WeakKeyDictionary()
 
 
 class PartWeights:
@@ -40,26 +50,43 @@ class PartWeights:
         """Sets the weight of the pass's latest batch. None removes the weight."""
         part = current.latest if current is not None else None
         for optimizer in self._optimizers():
-            source = _sources.pop(optimizer, None)
             if current is not None:
-                _check_same_division(source() if source else None, current)
-                _sources[optimizer] = weakref.ref(current)
+                source = _sources.get(optimizer._reducer)
+                _check_same_division(source.current() if source else None, current)
+                references = weakref.ref(optimizer), weakref.ref(current)
+                _sources[optimizer._reducer] = _Source(*references, current.prefetch_check)
             optimizer._set_part_size(None if part is None or part.is_equal else part.size)
 
     def _optimizers(self) -> list[DistributedOptimizer]:
         return [each for reference in self._references if (each := reference()) is not None]
 
 
+def _on_training(reducer: GradientReducer, is_step: bool) -> None:
+    source = _sources.get(reducer)
+    counts.total += 1
+    if reducer.weight is not None:
+        counts.weighted += 1
+    elif is_step and (source is None or source.check.has_ended):
+        counts.without_loader += 1
+    if source is not None and (optimizer := source.optimizer()) is not None:
+        source.check.check_training(is_step=is_step, needs_sizes=optimizer._script_weight is None)
+
+
+activity.observers.append(_on_training)
+
+
 def check_weighted(current: Pass) -> None:
     """Warns if the script has trained on the pass's latest batch without its weights."""
     if current.latest is None or current.latest.is_equal or not current.has_gradients:
         return
-    total, weighted = current.activity_at_batch
-    if activity.total > total and activity.weighted == weighted:
+    before = current.counts_at_batch
+    has_no_weights = counts.total > before.total and counts.weighted == before.weighted
+    if has_no_weights or counts.without_loader > before.without_loader:
         warn(
             "wrap_loader: the ranks' parts of a batch differ in size, but have counted equally in "
             "the average of the gradients. Pass the optimizer, as in "
-            "loader = hvd.wrap_loader(loader, optimizer), and again after you replace it",
+            "loader = hvd.wrap_loader(loader, optimizer), and again after you replace it. If "
+            "several optimizers train on these batches, pass each as a further argument",
             RuntimeWarning,
         )
 
@@ -68,7 +95,7 @@ def _check_same_division(other: Pass | None, current: Pass) -> None:
     """Warns if one backward pass may use two batches that need different weights."""
     if other is None or other.original is current.original or not other.is_running:
         return
-    is_unused = other.activity_at_batch[0] == activity.total and other.has_gradients
+    is_unused = other.counts_at_batch.total == counts.total and other.has_gradients
     if is_unused and torch.is_grad_enabled() and other.division != current.division:
         other.has_gradients = False  # check_weighted would name another remedy
         warn(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy
@@ -14,7 +15,8 @@ from torch.utils.data import DataLoader
 from hora.core.ops import reset_count
 from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.loader.batch_stream import BatchStream, Position, checksum_of
-from hora.torch.optimizer.activity import activity
+from hora.torch.loader.prefetch_check import PrefetchCheck
+from hora.torch.loader.training_counts import counts
 
 
 class Part(NamedTuple):
@@ -42,14 +44,19 @@ def divide(batch: Any, rank: int, ranks: int) -> Part:
 class Pass:
     """An iterator over the keys of this rank's parts, which PyTorch's workers read ahead.
 
+    The messages depend only on the number of batches that the script has taken. For that, the pass
+    yields nothing before ``start``, and then all ranks read the stream equally far ahead. A rank's
+    depth is the number of batches that its workers request in advance.
+
     Attributes:
         original: The script's loader.
         group: The ``reset_count`` of the ranks that divide the batches.
         is_left: Whether the script has dropped its iterator, as after a ``break``.
         has_ended: Whether the script has reached the end of the iterator.
         latest: The part that the script has received last.
-        activity_at_batch: The total and the weighted ``activity`` at that time.
+        counts_at_batch: The ``TrainingCounts`` at that time.
         has_gradients: Whether autograd was enabled at that time.
+        prefetch_check: The check of the script's use of the batches.
     """
 
     def __init__(
@@ -59,18 +66,42 @@ class Pass:
         self.stream = stream
         self.group = reset_count()
         self.is_left = self.has_ended = self.has_gradients = False
-        self.activity_at_batch = activity.total, activity.weighted
-        self._activity_at_start = activity.total
+        self.counts_at_batch = replace(counts)
+        self._training_at_start = counts.total
         self._place = rank_in_set(process_set)
-        self._loading: deque[Part] = deque()
+        self.prefetch_check = PrefetchCheck(*self._place)
+        self._has_started = False
+        self._depth = 0
+        self._loading: deque[Part] = deque()  # read from the stream, and not yet taken
+        self._unrequested: deque[Any] = deque()  # the keys of those that PyTorch has not requested
         self.latest: Part | None = None
 
     def __iter__(self) -> Pass:
         return self
 
     def __next__(self) -> Any:
-        self._loading.append(divide(next(self.stream), *self._place))
-        return self._loading[-1].keys
+        if self._has_started:
+            self._read(1)
+        else:
+            self.stream.read_first()  # the original's sampler also draws at this point
+            self._depth += 1
+        if not self._unrequested:
+            raise StopIteration
+        return self._unrequested.popleft()
+
+    def start(self) -> int:
+        """Returns how many requests the workers must repeat. The first call is collective."""
+        if self._has_started:
+            return 0
+        largest_depth = self.stream.start(self._depth)
+        self._has_started = True
+        self._read(largest_depth - self._depth)
+        return self._depth
+
+    def _read(self, count: int) -> None:
+        for batch in islice(self.stream, count):
+            self._loading.append(divide(batch, *self._place))
+            self._unrequested.append(self._loading[-1].keys)
 
     @property
     def is_running(self) -> bool:
@@ -80,26 +111,27 @@ class Pass:
     @property
     def has_trained(self) -> bool:
         """Whether any optimizer has made a backward pass or a step since the pass started."""
-        return activity.total > self._activity_at_start
+        return counts.total > self._training_at_start
 
     @property
     def has_trained_inside(self) -> bool:
         """Whether any optimizer has done so before the latest batch."""
-        return self.activity_at_batch[0] > self._activity_at_start
+        return self.counts_at_batch.total > self._training_at_start
 
     @property
     def division(self) -> int:
         """A number that is equal for two batches if they need the same weights."""
         return 0 if self.latest is None or self.latest.is_equal else self.latest.total
 
-    def take(self) -> None:
-        """Counts the oldest part that is being loaded as yielded."""
+    def take(self) -> bool:
+        """Counts the oldest part that is being loaded as yielded. Returns False without one."""
         if not self._loading:
-            return
+            return False
         self.latest = self._loading.popleft()
         self.stream.position.yielded += 1
-        self.activity_at_batch = activity.total, activity.weighted
+        self.counts_at_batch = replace(counts)
         self.has_gradients = torch.is_grad_enabled()
+        return True
 
     def is_exhausted(self) -> bool:
         """Returns whether the script has received the last batch."""

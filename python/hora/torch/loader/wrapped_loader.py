@@ -2,35 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
-from typing import Any, TypeVar, overload
+from typing import Any, SupportsFloat, TypeVar, cast, overload
 
 import numpy
 import torch
 from torch.utils.data import DataLoader
 
 from hora import runtime
+from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter, reset_count
 from hora.data.dataset_digest import dataset_digest
-from hora.errors import MismatchError, UsageError
+from hora.errors import HoraError, UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.loader.arguments import check_loader, checked_optimizers
 from hora.torch.loader.batch_stream import BatchStream, Position
 from hora.torch.loader.draw_check import DrawCheck
 from hora.torch.loader.generators import get_states, own_generators, set_states
 from hora.torch.loader.part_weights import PartWeights, check_weighted
-from hora.torch.loader.passes import PartSampler, Pass
+from hora.torch.loader.passes import Part, PartSampler, Pass, divide
+from hora.torch.loader.prefetch_check import PrefetchCheck
 from hora.torch.loader.progress import Progress, Saved
+from hora.torch.loader.results import BatchResults
 from hora.torch.loader.worker_seeds import seeding_workers
-from hora.torch.objects import allgather_object
-from hora.torch.operations.gather_scatter import allgather
 
 __all__ = ["WrappedLoader", "wrap_loader"]
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
+Value = TypeVar("Value", bound="torch.Tensor | numpy.ndarray[Any, Any] | numpy.generic | float")
 
 # The numbers name the operations, so that the passes of different loaders never match.
 _loaders = SequenceCounter("wrapped loaders")
@@ -46,20 +48,32 @@ def wrap_loader(
 
     Together, the ranks get exactly the batches that ``loader`` yields on rank 0. Each rank loads
     only its contiguous part. If the parts differ in size, each optimizer gets the size of the
-    latest one as its weight, until the loader's end. A rank without a sample repeats one with the
-    weight 0, so all ranks make the same steps.
+    latest one as its rank weight, until the loader's end. A rank without a sample repeats one with
+    the rank weight 0, so all ranks make the same steps.
 
-    All ranks must wrap their loaders in the same order. A pass is collective: all ranks start it,
-    and leave it after the same batch. ``loader`` itself still yields whole batches on one rank.
+    All ranks must wrap their loaders in the same order. An iteration over the loader is collective:
+    all ranks start it, and leave it after the same batch. A batch that raises on one rank counts as
+    taken. The ranks may have different numbers of workers, which start to load at the first
+    ``next``. ``loader`` itself still yields whole batches on one rank.
 
     The script's generators advance as they do in one process, except that hora reads the sampler up
-    to 32 batches ahead. The workers draw different random numbers on each rank, and always return
-    their batches in order. hora warns if the ranks' datasets differ, and if their training steps
-    draw the same random numbers.
+    to 32 batches ahead of the workers of any rank. The workers draw different random numbers on
+    each rank, and always return their batches in order.
+
+    hora warns in these cases:
+
+    - The ranks' datasets differ, or their training steps draw the same random numbers.
+    - The batch size is smaller than the number of ranks.
+    - The parts differ in size, and a step lacks the rank weights because its optimizer is not an
+      argument. Two zipped loaders that need different rank weights also cause a warning.
+    - The parts differ in size, and the script may use a batch other than the latest one. That is
+      the case if it takes 2 to 17 batches before it uses one, as a prefetcher does, or if it uses
+      batches after the loader's end, as with ``list(loader)`` or ``itertools.cycle``.
 
     Args:
         loader: A ``DataLoader`` over a map-style dataset, with any sampler or batch sampler. With
-            ``batch_size=None``, hora divides keys that are lists or arrays.
+            ``batch_size=None``, hora divides the sampler's lists or arrays of indices. Any other
+            index counts as one sample, on which only rank 0 trains.
         optimizer: The result of ``wrap_optimizer`` that trains on these batches. The loader divides
             among the ranks of its process set. A loader for evaluation needs none.
         *more_optimizers: Further such optimizers, as in a GAN.
@@ -75,11 +89,11 @@ class WrappedLoader(DataLoader[T_co]):
     """The result of ``wrap_loader``. Not thread-safe.
 
     ``len()``, ``batch_size``, ``sampler`` and the other attributes are those of the original.
-
-    Attributes:
-        part_size: The number of samples in this rank's part of the latest batch, or 0 if the rank
-            only repeats a sample. Use it as the ``count`` of a ``MetricAverager``.
     """
+
+    # Defaults for loaders pickled by release 0.7, which lack these attributes.
+    _selected: tuple[Part, PrefetchCheck] | None = None  # the latest batch
+    _has_checked_size = False
 
     def __init__(self, loader: DataLoader[T_co], *optimizers: torch.optim.Optimizer) -> None:
         if isinstance(loader, WrappedLoader):
@@ -96,8 +110,9 @@ class WrappedLoader(DataLoader[T_co]):
         self._passes = 0  # started ones, including those before load_state_dict
         self._progress = Progress(Saved())
         self._loads = 0  # the calls of load_state_dict
-        self._has_batch = False
-        self.part_size = 0
+        for name in ("sum", "mean"):  # a subclass may have such an attribute, as for normalization
+            if hasattr(type(loader), name):
+                vars(self)[name] = getattr(loader, name)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -107,7 +122,7 @@ class WrappedLoader(DataLoader[T_co]):
     def __getstate__(self) -> dict[str, Any]:
         in_flight = {"_iterator": None, "_draw_check": None, "_checked_in": -1}
         passes = {"_parts": PartSampler(self._original), "_progress": Progress(Saved())}
-        return vars(self) | in_flight | passes
+        return vars(self) | in_flight | passes | {"_selected": None}
 
     def __len__(self) -> int:
         return len(self._original)
@@ -123,56 +138,113 @@ class WrappedLoader(DataLoader[T_co]):
     def _process_set(self) -> ProcessSet:
         return self._weights.process_set
 
+    @property
+    def part_size(self) -> int:
+        """The number of samples in this rank's part of the latest batch.
+
+        It is 0 if the rank only repeats a sample. Use it as the ``count`` of a ``MetricAverager``.
+        """
+        return self._results("part_size", needs_sizes=True).size if self._selected else 0
+
+    def sum(self, value: Value) -> Value:
+        """Returns the sum over the whole latest batch, given that over this rank's part.
+
+        Collective. A repeated sample does not count. Call it inside the loop, for each batch:
+
+            correct += loader.sum((predicted == labels).sum())
+
+        Args:
+            value: A number, a tensor or a NumPy array, with the same shape on all ranks. The result
+                is of the same kind, and has no gradient. Integers and booleans are summed exactly,
+                in an ``int`` or in int64. A tensor on a GPU causes no wait for the host.
+        """
+        return cast(Value, self._results("sum", needs_sizes=False).reduce(value, "sum"))
+
+    @overload
+    def mean(self, value: torch.Tensor) -> torch.Tensor: ...
+    @overload
+    def mean(self, value: numpy.ndarray[Any, Any]) -> numpy.ndarray[Any, Any]: ...
+    @overload
+    def mean(self, value: SupportsFloat) -> float: ...
+    def mean(self, value: Any) -> Any:
+        """Returns the mean over the whole latest batch, given that over this rank's part.
+
+        Collective. Each rank's value counts by its ``part_size``. If the samples have different
+        numbers of terms, as with padding, divide one ``sum`` by another instead.
+
+            print(loader.mean(loss).item())
+
+        Args:
+            value: As for ``sum``. The mean of integers is a floating-point number.
+        """
+        return self._results("mean", needs_sizes=True).reduce(value, "mean")
+
     @overload
     def gather(self, rows: torch.Tensor) -> torch.Tensor: ...
     @overload
     def gather(self, rows: numpy.ndarray[Any, Any]) -> numpy.ndarray[Any, Any]: ...
     @overload
+    def gather(self, rows: Mapping[T, Any]) -> dict[T, Any]: ...
+    @overload
     def gather(self, rows: Sequence[T]) -> list[T]: ...
-    def gather(self, rows: Any) -> Any:
+    @overload
+    def gather(self, rows: Any, second: Any, /, *more: Any) -> tuple[Any, ...]: ...
+    def gather(self, rows: Any, *more: Any) -> Any:  # type: ignore[misc]
         """Returns the rows of the whole latest batch, in order and without repeated samples.
 
         Collective. The result has no gradient.
 
+            all_scores, all_labels = loader.gather(scores, labels)
+
         Args:
             rows: The results for this rank's part: a tensor, a NumPy array, or a list of objects
                 such as file names. A sample may have any number of rows. Rows of different
-                lengths, as after padding, need a list.
+                lengths, as after padding, need a list. A tuple also has one item per row, and
+                causes a warning if its items are evidently fields. A dict or another mapping is
+                gathered field by field, and gives a dict.
+            *more: Further fields. The result is then a tuple of the gathered fields.
         """
-        if not self._has_batch:
-            raise UsageError("gather: this loader has yielded no batch. Call it inside the loop")
-        name, process_set = f"{self._name}.gather", self._process_set
-        end = None if self.part_size else 0
-        if isinstance(rows, torch.Tensor):
-            tensor = rows.detach() if rows.ndim else rows.detach()[None]
-            try:
-                return allgather(tensor[:end], name, process_set)
-            except MismatchError as error:
-                message = f"{error} If each rank pads its own part, gather rows.tolist() instead"
-                raise MismatchError(message, reason=error.reason, ranks=error.ranks) from None
-        if isinstance(rows, (numpy.ndarray, numpy.generic)):
-            arrays = allgather_object(numpy.atleast_1d(rows)[:end], name, process_set)
-            return numpy.concatenate(arrays)
-        if not isinstance(rows, (list, tuple)):
-            raise UsageError(
-                f"gather: rows is a {type(rows).__name__}. Pass a tensor, an array or a list with "
-                "the results for this rank's samples, and gather each field separately"
-            )
-        return [row for part in allgather_object(rows[:end], name, process_set) for row in part]
+        results = self._results("gather", needs_sizes=False)
+        if not more:
+            return results.gather(rows, "rows")
+        fields = enumerate((rows, *more))
+        return tuple(results.gather(each, f"fields[{index}]") for index, each in fields)
+
+    def _results(self, call: str, *, needs_sizes: bool) -> BatchResults:
+        if self._selected is None:
+            raise UsageError(f"{call}: this loader has yielded no batch. Call it inside the loop")
+        part, check = self._selected
+        check.check_call(call, needs_sizes=needs_sizes)
+        return BatchResults(self._name, self._process_set, part.size, part.total)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the position in the latest pass, and the generators of the loader and sampler.
+        """Returns the position in the latest iteration, valid for any number of ranks.
 
-        After a ``break``, the state resumes at the next batch, if there is one. A pass without
-        training does not count if it is inside another one, or has only one batch. The state omits
-        the global generators, from which the later passes may draw their order.
+        | The state is saved | The iteration after ``load_state_dict`` |
+        |---|---|
+        | Inside the loop | Yields the remaining batches. It warns if there are none |
+        | After a ``break`` | Yields the remaining batches, with a warning |
+        | After the loop has taken all batches | Starts a new epoch |
+
+        If a ``break`` ends each epoch, do not save the loader. In a ``TorchState``, a commit after
+        a ``break`` starts a new epoch, as an uninterrupted job does. An iteration without training
+        does not change the position if it is inside another one, as for an evaluation, or if it has
+        one batch, as ``next(iter(loader))`` does.
+
+        The state holds the number of batches yielded, and rank 0's generators from the start of the
+        iteration. It also holds the generators that are attributes of the loader or its samplers,
+        and a sampler's ``epoch``. It omits the current global generators, from which later epochs
+        may draw their order.
         """
         return self._state(resumes_left_pass=True)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Makes the next pass resume at the saved position, with any number of ranks.
+        """Makes the next iteration resume at the saved position, with any number of ranks.
 
-        That pass reads the sampler up to the position, and warns if the order has changed.
+        That iteration reads the sampler up to the position, without loading samples. If the order
+        depends on something that the state lacks, such as a list that the sampler shuffles in
+        place, it warns that it cannot restore the order. A new epoch then gets another order,
+        without a warning.
         """
         if missing := _STATE_KEYS - state.keys():
             raise UsageError(
@@ -195,7 +267,7 @@ class WrappedLoader(DataLoader[T_co]):
             "generators": get_states(own_generators(self._original)),
         }
 
-    def _start_pass(self) -> tuple[Pass, Iterator[Any]]:
+    def _start_pass(self) -> tuple[Pass, Any]:
         """Returns the next pass, and PyTorch's iterator over this rank's parts."""
         start = self._progress.next_start()
         if self._process_set.rank() == 0:
@@ -229,11 +301,27 @@ class WrappedLoader(DataLoader[T_co]):
                 stream.dataset_digest = dataset_digest(self.dataset)
         return stream
 
+    def _check_batch_size(self, current: Pass) -> None:
+        """Warns on the first rank if no batch at the start of a pass has a sample for each rank."""
+        if self._has_checked_size or current.stream.position.yielded:
+            return
+        self._has_checked_size = True
+        batches, _ = current.stream.read_first()
+        size = max((divide(batch, 0, 1).total for batch in batches), default=0)
+        ranks = len(self._process_set.ranks)
+        if 0 < size < ranks and self._process_set.rank() == 0:
+            warn(
+                f"wrap_loader: the batch size {size} is smaller than the number of ranks, {ranks}. "
+                "The ranks divide each batch, so those without a sample only repeat one, and the "
+                f"job is no faster than with {size} of them. Use a batch size of at least {ranks}, "
+                "or fewer ranks",
+                RuntimeWarning,
+            )
+
     def _select_batch(self, current: Pass) -> None:
         """Makes the weights, ``part_size`` and ``gather`` refer to the pass's latest batch."""
         assert current.latest is not None
-        self._has_batch = True
-        self.part_size = current.latest.size
+        self._selected = current.latest, current.prefetch_check
         self._weights.apply(current)
 
     def _on_batch(self, current: Pass) -> None:
@@ -242,7 +330,7 @@ class WrappedLoader(DataLoader[T_co]):
             self._draw_check.count_batch()
 
     def _on_end(self, ended: Pass) -> None:
-        ended.has_ended = True
+        ended.has_ended = ended.prefetch_check.has_ended = True
         outer = self._progress.running_pass()
         if outer is not None and outer.latest is not None:
             self._select_batch(outer)
@@ -283,16 +371,24 @@ class _Iterator:
         if not current.has_ended:
             check_weighted(current)
             loader._progress.advance(current)
+        # The passes of a loader with persistent workers share one iterator, which reads the last.
+        source = loader._parts.current if self._batches is loader._iterator else current
+        assert source is not None
+        for _ in range(source.start()):
+            self._batches._try_put_index()
+        loader._check_batch_size(source)
         try:
             batch = next(self._batches)
         except StopIteration:
             loader._on_end(current)
             raise
-        except Exception:  # the script may skip a batch that has failed to load
-            current.take()
+        except Exception as error:  # the script may skip a batch that has failed to load
+            if source.take() and not isinstance(error, HoraError):
+                loader._on_batch(source)  # as on the ranks that have loaded their parts
             raise
-        current.take()
-        loader._on_batch(current)
+        source.take()
+        source.prefetch_check.count_batch(source.division)
+        loader._on_batch(source)
         return batch
 
     def __del__(self) -> None:

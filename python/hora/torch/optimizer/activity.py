@@ -1,24 +1,15 @@
-"""Counts the training in this process, so that a loader knows which of its batches were used."""
+"""Reports the training in this process, so that a loader knows which of its batches were used."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 
-class Activity:
-    """The backward passes and steps of all distributed optimizers.
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-    Attributes:
-        total: Their number.
-        weighted: The number of those in which the optimizer had a weight.
-    """
-
-    def __init__(self) -> None:
-        self.total = 0
-        self.weighted = 0
-
-    def record(self, weight: float | None) -> None:
-        """Counts a backward pass or a step."""
-        self.total += 1
-        self.weighted += weight is not None
+observers: list[Callable[[GradientReducer, bool], None]] = []  # take the arguments of record
 
 
-activity = Activity()
+def record(reducer: GradientReducer, *, is_step: bool) -> None:
+    """Reports a backward pass or a step of the optimizer that owns ``reducer``."""
+    for observer in observers:
+        observer(reducer, is_step)

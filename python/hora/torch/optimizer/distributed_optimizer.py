@@ -31,7 +31,7 @@ from hora.torch.compression import Compression
 from hora.torch.operations.loss_scales import record_scaler
 from hora.torch.operations.residual_guard import guard_for
 from hora.torch.operations.validation import resolve_op
-from hora.torch.optimizer.activity import activity
+from hora.torch.optimizer import activity
 from hora.torch.optimizer.adasum import Adasum
 from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.optimizer_settings import (
@@ -580,7 +580,7 @@ class DistributedOptimizer(WrappedOptimizer):
     @never_compile
     def _reduce_for_step(self, *, for_step: bool) -> None:
         already_reduced = self._reducer.phase is Phase.SYNCHRONIZED
-        activity.record(self._reducer.weight)
+        activity.record(self._reducer, is_step=True)
         self._finish_reduction(Place.STEP, for_step=for_step)
         if already_reduced and not self._synchronizer.is_skipped and self._expects_skip_synchronize:
             warn(

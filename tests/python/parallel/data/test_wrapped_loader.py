@@ -9,14 +9,16 @@ import itertools
 import random
 import warnings
 import weakref
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from unittest import mock
 
 import numpy
 import pytest
 import torch
 from hora.torch.elastic.state import loader_passes
+from hora.torch.loader import batch_stream
 from hora.torch.loader.draw_check import DrawCheck
+from hora.torch.loader.messages import serialize
 from torch import nn
 from torch.utils import data
 from torch.utils.data import DataLoader
@@ -61,6 +63,11 @@ class CountsEpochs(data.Sampler):
         return iter(random.Random(self.epoch).sample(SAMPLES, len(SAMPLES)))
 
 
+class Indices(data.Dataset):
+    def __getitem__(self, index):
+        return index
+
+
 class Collating(DataLoader):
     """A subclass that only supplies ``collate_fn``, as that of PyTorch Geometric does."""
 
@@ -86,6 +93,9 @@ LOADERS = {
     "weighted": lambda: DataLoader(SAMPLES, 5, sampler=data.WeightedRandomSampler(SAMPLES, 90)),
     "views as keys": lambda: DataLoader(
         SAMPLES, 5, sampler=data.SubsetRandomSampler(torch.arange(50))
+    ),
+    "NumPy integers as keys": lambda: DataLoader(
+        SAMPLES, 5, sampler=data.SubsetRandomSampler(numpy.arange(50))
     ),
     "strings as keys": lambda: DataLoader(NAMED, 5, sampler=data.SubsetRandomSampler(list(NAMED))),
     "no length": lambda: DataLoader(SAMPLES, batch_sampler=Buckets()),
@@ -136,10 +146,12 @@ def no_earlier_warning(monkeypatch):
 
 
 @contextmanager
-def warnings_of_all_ranks(hvd):
+def warnings_of_all_ranks(hvd, ignored="wrap_loader: the batch size"):
     messages = []
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
+        if ignored:  # the batch sizes of the tests do not grow with the number of ranks
+            warnings.filterwarnings("ignore", ignored)
         yield messages
     own = [str(each.message) for each in caught if each.category is RuntimeWarning]
     messages += itertools.chain(*hvd.allgather_object(own))
@@ -170,7 +182,7 @@ def test_batches_are_those_of_rank_0_if_the_seeds_differ(hvd):
     assert read(hvd.wrap_loader(LOADERS["no length"]())) == expected
 
 
-@pytest.mark.parametrize("kind", ["strings as keys", "no length", "refilled list"])
+@pytest.mark.parametrize("kind", ["strings as keys", "views as keys", "no length", "refilled list"])
 def test_keys_need_no_pickle(hvd, kind, monkeypatch):
     seed_all()
     expected = read(LOADERS[kind]())
@@ -230,12 +242,95 @@ def test_endless_sampler_is_read_a_bounded_distance_ahead_and_no_step_waits(hvd,
         assert waited <= submitted  # a step waits only for messages of earlier steps
 
 
+@pytest.mark.filterwarnings("error:wrap_loader. loader.gather")
 def test_batch_that_fails_to_load_can_be_skipped(hvd):
     loader = hvd.wrap_loader(DataLoader({0: 0, 1: 1, 2: 2, 3: 3}, batch_sampler=[[9], [0, 1, 2]]))
     batches = iter(loader)
     with pytest.raises(KeyError):
         next(batches)
     assert loader.gather(next(batches)).tolist() == [0, 1, 2]
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("workers", [0, 1])
+def test_batches_that_fail_on_one_rank_leave_the_ranks_in_step(hvd, engine, workers):
+    size = 2 * hvd.size()
+    samples = {index: index for index in range(40 * size) if index not in (2, 5 * size + 2)}
+    options = {"sampler": range(40 * size), **(FORK if workers else {})}
+    batches = iter(hvd.wrap_loader(DataLoader(samples, size, **options)))
+    submitted = []
+    for _ in range(40):
+        with suppress(KeyError):
+            next(batches)
+        submitted.append(len(engine.calls))
+    assert hvd.allgather_object(submitted) == [submitted] * hvd.size()
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("depths", [(40, 2), (2, 40), (0, 24), (24, 0)], ids=str)
+def test_messages_do_not_depend_on_the_workers_of_a_rank(hvd, engine, depths):
+    def make(depth):
+        seed_all()
+        options = {"prefetch_factor": depth, "persistent_workers": True, **FORK} if depth else {}
+        return DataLoader(range(280), 4, shuffle=True, generator=seeded(), **options)
+
+    original = make(depths[0])
+    with without_hora():
+        expected = [read(original), read(original)]
+    loader = hvd.wrap_loader(make(depths[hvd.rank() % 2]))
+    for epoch in expected:
+        before = len(engine.calls)
+        batches = iter(loader)
+        assert len(engine.calls) == before  # the script may call a collective before next()
+        steps = [(loader.gather(batch).tolist(), len(engine.calls)) for batch in batches]
+        assert [batch for batch, _ in steps] == epoch
+        assert hvd.allgather_object(steps) == [steps] * hvd.size()
+
+
+def test_workers_load_as_far_ahead_as_those_of_the_original(hvd):
+    batches = iter(hvd.wrap_loader(DataLoader(range(400), 4, prefetch_factor=40, **FORK)))
+    next(batches)
+    assert batches._batches._send_idx == 41
+
+
+def test_earlier_iterator_of_persistent_workers_reads_the_latest_pass(hvd):
+    loader = hvd.wrap_loader(DataLoader(range(8), 4, persistent_workers=True, **FORK))
+    earlier, _ = iter(loader), iter(loader)
+    assert [loader.gather(batch).tolist() for batch in earlier] == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
+
+@pytest.mark.parametrize(
+    "indices",
+    [numpy.arange(512), numpy.arange(512, dtype="uint16"), torch.arange(512)],
+    ids=["int64", "uint16", "tensor"],
+)
+def test_scalar_indices_keep_their_type_and_are_sent_like_a_list(hvd, indices):
+    def read_samples(sampler):
+        loader = DataLoader(Indices(), 256, sampler=sampler, collate_fn=list)
+        with mock.patch.object(batch_stream, "Exchange", wraps=batch_stream.Exchange) as exchange:
+            samples = list(itertools.chain(*hvd.wrap_loader(loader)))
+        return samples, sum(len(serialize(call.args[1])) for call in exchange.call_args_list)
+
+    (found, size), (expected, list_size) = read_samples(indices), read_samples(range(512))
+    assert found == expected and size < list_size + 300
+    assert {(type(each), each.dtype) for each in found} == {(type(indices[0]), indices.dtype)}
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("kind", ["small", "small batch sampler", "no batches", "short last batch"])
+def test_batch_size_below_the_number_of_ranks_causes_one_warning(hvd, kind):
+    size = hvd.size()
+    options = {
+        "small": {"batch_size": size - 1},
+        "small batch sampler": {"batch_sampler": [[0], [1]]},
+        "no batches": {"batch_size": None},
+        "short last batch": {"batch_size": size},
+    }[kind]
+    with warnings_of_all_ranks(hvd, ignored=None) as messages:
+        loader = hvd.wrap_loader(DataLoader(range(size + 1), **options))
+        list(loader), list(loader)
+    assert len(messages) == (kind != "short last batch")
+    assert all(f"Use a batch size of at least {size}" in message for message in messages)
 
 
 # --- weights and metrics -------------------------------------------------------------------------
@@ -331,6 +426,127 @@ def test_step_without_the_weights_causes_a_warning(hvd, is_replaced):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.parametrize("second", ["omitted", "passed", "own loader", "own weight", "no step"])
+def test_second_optimizer_without_the_weights_causes_a_warning(hvd, second):
+    first, other = Trainer(hvd), Trainer(hvd)
+    size = hvd.size()
+    optimizers = [first.optimizer] + [other.optimizer] * (second == "passed")
+    batches = hvd.wrap_loader(DataLoader(range(size + 1), 9), *optimizers)
+    if second == "own loader":
+        own = hvd.wrap_loader(DataLoader(range(size), size), other.optimizer)
+        batches = zip(batches, own, strict=True)
+    elif second == "own weight":
+        other.optimizer.set_weight(1)
+    with warnings_of_all_ranks(hvd) as messages:
+        for _ in batches:
+            first.step()
+            other.model(torch.ones(1)).sum().backward() if second == "no step" else other.step()
+    assert bool(messages) == (second == "omitted")
+    assert all("pass each as a further argument" in message for message in messages)
+
+
+def prefetched(batches):
+    """Yields each batch after it has taken the next."""
+    batches = iter(batches)
+    current = next(batches)
+    for following in batches:
+        yield current
+        current = following
+    yield current
+
+
+def two_epochs(loader):
+    return itertools.islice(
+        itertools.chain.from_iterable(itertools.repeat(loader)), 2 * len(loader)
+    )
+
+
+READERS = {
+    "prefetcher": prefetched,
+    "endless prefetcher": lambda loader: prefetched(two_epochs(loader)),
+    "list": list,
+    "cycle": lambda loader: itertools.islice(itertools.cycle(loader), 2 * len(loader)),
+}
+USES = {
+    "step": lambda loader, trainer, batch: trainer.step(),
+    "gather": lambda loader, trainer, batch: loader.gather(batch),
+    "sum": lambda loader, trainer, batch: loader.sum(len(batch)),
+    "mean": lambda loader, trainer, batch: loader.mean(batch.float().mean()),
+    "part_size": lambda loader, trainer, batch: loader.part_size,
+}
+
+
+def warnings_of_use(hvd, reader, use, sizes):
+    trainer = Trainer(hvd)
+    loader = DataLoader(SAMPLES, batch_sampler=list(map(range, sizes)))
+    loader = hvd.wrap_loader(loader, trainer.optimizer)
+    with warnings_of_all_ranks(hvd) as messages:
+        for batch in reader(loader):
+            use(loader, trainer, batch)
+    return messages
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("reader", READERS)
+def test_use_of_an_earlier_batch_causes_a_warning_if_the_result_may_be_wrong(hvd, reader):
+    size = hvd.size()
+    for last, wrong in (1, USES), (size + 1, ["step", "mean", "part_size"]), (size, []):
+        for name, use in USES.items():
+            messages = warnings_of_use(hvd, READERS[reader], use, [2 * size, 2 * size, last])
+            assert bool(messages) == (name in wrong), (last, name)
+            assert all(f"multiple of {size}" in message for message in messages)
+
+
+@pytest.mark.ranks(2)
+def test_prefetcher_with_one_unequal_division_warns_only_about_the_last_step(hvd):
+    sizes = [hvd.size() + 1] * 3
+    found = {name: len(warnings_of_use(hvd, prefetched, use, sizes)) for name, use in USES.items()}
+    assert found == dict.fromkeys(USES, 0) | {"step": 1}
+
+
+@pytest.mark.ranks(2)
+def test_prefetcher_with_the_weight_of_the_script_warns_only_about_repeated_samples(hvd):
+    def step(loader, trainer, batch):
+        trainer.optimizer.set_weight(len(batch))
+        trainer.step()
+
+    size = hvd.size()
+    assert not warnings_of_use(hvd, prefetched, step, [size, size, size + 1])
+    assert len(warnings_of_use(hvd, prefetched, step, [size, size, 1])) == 1
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("use", USES)
+def test_loops_that_use_the_latest_batch_cause_no_warning(hvd, use):
+    def after_statistics(loader):
+        list(loader)
+        return loader
+
+    def with_gaps(loader):
+        return (batch for index, batch in enumerate(loader) if index % 3 == 0)
+
+    def resumed_by_skipping(loader):
+        return itertools.islice(loader, 19, None)
+
+    for reader in after_statistics, with_gaps, resumed_by_skipping:
+        assert not warnings_of_use(hvd, reader, USES[use], [hvd.size()] * 21 + [1])
+
+
+@pytest.mark.ranks(2)
+def test_last_step_of_an_accumulation_and_a_saliency_map_after_the_loop_cause_no_warning(hvd):
+    trainer = Trainer(hvd)
+    loader = hvd.wrap_loader(DataLoader(range(hvd.size() + 1), hvd.size()), trainer.optimizer)
+    with warnings_of_all_ranks(hvd) as messages:
+        for _ in range(2):
+            trainer.optimizer.zero_grad()
+            for _ in loader:
+                trainer.model(torch.ones(1)).sum().backward()
+            trainer.optimizer.step()
+            trainer.model(torch.ones(1)).sum().backward()
+    assert not messages
+
+
+@pytest.mark.ranks(2)
 @pytest.mark.parametrize("are_equal", [True, False])
 def test_zipped_loaders_that_need_different_weights_cause_a_warning(hvd, are_equal):
     trainer = Trainer(hvd)
@@ -388,8 +604,6 @@ def test_gathered_rows_and_averaged_metrics_are_exact(hvd):
     assert repeated == [index for index in range(11) for _ in range(index % 3)]
     assert names == [f"file {index}" for index in range(11)]
     assert averages.compute() == {"mean": pytest.approx(5)}
-    with pytest.raises(hvd.UsageError, match="gather each field separately"):
-        loader.gather({"numbers": numbers})
 
 
 @pytest.mark.ranks(2)

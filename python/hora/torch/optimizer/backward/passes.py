@@ -26,7 +26,7 @@ import torch
 
 from hora import runtime
 from hora.errors import HoraError, UsageError
-from hora.torch.optimizer.activity import activity
+from hora.torch.optimizer import activity
 from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.empty_passes import EmptyPasses, is_constant
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
@@ -177,7 +177,7 @@ class BackwardPasses:
             parameters = self.reducer.parameters
             self._freed += (index for index in accumulated if parameters[index].grad is None)
         self.count += not self.is_local
-        activity.record(self.reducer.weight)
+        activity.record(self.reducer, is_step=False)
         return self._reduces
 
     def after_empty_pass(self, has_constant_loss: bool) -> None:
@@ -186,6 +186,8 @@ class BackwardPasses:
             return
         self.empty.add(self.reducer.weight)
         self.empty.follows_constant |= has_constant_loss
+        if has_constant_loss:
+            activity.record(self.reducer, is_step=False)
 
     def _find_call(self) -> _Call | None:
         # The hooks of GPU parameters run on a thread of autograd.

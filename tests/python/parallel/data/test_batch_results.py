@@ -1,0 +1,138 @@
+"""``sum``, ``mean`` and ``gather`` of a wrapped loader give the results of the whole batch."""
+
+from __future__ import annotations
+
+import math
+from collections import UserDict
+
+import numpy
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+pytestmark = [
+    pytest.mark.cpu_only("loaders yield CPU tensors"),
+    pytest.mark.filterwarnings("error::RuntimeWarning"),
+]
+
+BATCHES = [list(range(1, 13)), list(range(13, 20)), [20]]  # equal parts, unequal ones, and repeats
+
+
+def with_whole_batches(hvd):
+    loader = hvd.wrap_loader(DataLoader(range(21), batch_sampler=BATCHES))
+    for part, batch in zip(loader, BATCHES, strict=True):
+        yield loader, part, torch.tensor(batch)
+
+
+def assert_same(found, expected):
+    assert type(found) is type(expected)
+    torch.testing.assert_close(found, expected)
+
+
+SUMS = {
+    "int": lambda batch: int(batch.sum()),
+    "int above 2**53": lambda batch: sum(-(2**59) + 1 - 2 * each for each in batch.tolist()),
+    "float": lambda batch: batch.sum().item() / 3,
+    "int on some ranks": lambda batch: sum(0.5 for each in batch if each % 12 == 1),
+    "tensor": lambda batch: (batch % 2 == 0).sum(),
+    "int64 above 2**53": lambda batch: (batch + 2**58).sum(),
+    "bfloat16": lambda batch: batch.sum().bfloat16(),
+    "transposed": lambda batch: torch.bincount(batch % 6, minlength=6).double().view(2, 3).T,
+    "array": lambda batch: numpy.bincount(batch % 3, minlength=3),
+    "NumPy integer": lambda batch: batch.numpy().sum(),
+    "NumPy float": lambda batch: batch.double().numpy().sum(),
+}
+MEANS = {
+    "float": lambda batch: batch.double().mean().item(),
+    "tensor": lambda batch: batch.float().mean(),
+    "float16 near its limit": lambda batch: torch.tensor(60_000.0).half(),
+    "vector": lambda batch: torch.stack([batch, -batch]).double().mean(1),
+    "NumPy float": lambda batch: batch.float().numpy().mean(),
+}
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.parametrize(("call", "kinds"), [("sum", SUMS), ("mean", MEANS)], ids=["sum", "mean"])
+def test_sum_and_mean_are_those_of_the_whole_batch(hvd, call, kinds):
+    for loader, part, batch in with_whole_batches(hvd):
+        for function in kinds.values():
+            found, expected = getattr(loader, call)(function(part)), function(batch)
+            assert_same(found, expected)
+            assert not isinstance(expected, int) or found == expected
+
+
+def test_small_integers_do_not_overflow_and_their_mean_is_a_float(hvd):
+    loader, _, _ = next(with_whole_batches(hvd))
+    size = hvd.size()
+    assert_same(loader.sum(torch.tensor(200, dtype=torch.uint8)), torch.tensor(200 * size))
+    assert_same(loader.sum(torch.tensor([True, False])), torch.tensor([size, 0]))
+    assert_same(loader.sum(numpy.uint32(2**32 - 1)), numpy.int64((2**32 - 1) * size))
+    assert_same(loader.sum(True), size)
+    assert_same(loader.sum(numpy.arange(2.0)[::-1]), numpy.array([size, 0.0]))
+    assert_same(loader.mean(torch.tensor(3)), torch.tensor(3.0))
+    assert_same(loader.mean(numpy.array([3])), numpy.array([3.0]))
+    assert_same(loader.mean(3), 3.0)
+
+
+def test_value_stays_and_a_repeated_sample_does_not_count_even_if_it_is_nan(hvd):
+    for loader, _, _ in with_whole_batches(hvd):
+        number = 2.0 if loader.part_size else math.nan
+        value = torch.tensor(number, requires_grad=True)
+        mean = loader.mean(value)
+        assert (mean.item(), mean.requires_grad, loader.mean(number)) == (2, False, 2)
+        assert value.item() == pytest.approx(number, nan_ok=True)
+
+
+def test_invalid_values_are_rejected_with_the_remedy(hvd):
+    with pytest.raises(hvd.UsageError, match=r"mean: .* Call it inside the loop"):
+        hvd.wrap_loader(DataLoader(range(4))).mean(1.0)
+    loader, part, _ = next(with_whole_batches(hvd))
+    for value in [1, 2], None, numpy.array(["text"]):
+        with pytest.raises(hvd.UsageError, match=r"sum: value is a .* Pass an int, a float"):
+            loader.sum(value)
+    with pytest.raises(hvd.UsageError, match="exceeds 64 bits"):
+        loader.sum(2**64)
+    with pytest.raises(hvd.UsageError, match=r"rows\['loss'\] is a float.* loader\.mean"):
+        loader.gather({"labels": part, "loss": 0.5})
+
+
+def test_attribute_of_the_original_has_precedence_over_the_methods(hvd):
+    class Normalizing(DataLoader):
+        mean = 0.5
+
+    original = Normalizing(range(8), 8)
+    original.sum = 3
+    loader = hvd.wrap_loader(original)
+    assert (loader.mean, loader.sum) == (0.5, 3)
+
+
+@pytest.mark.depends_on_size
+def test_several_fields_and_mappings_are_gathered_field_by_field(hvd):
+    for loader, part, batch in with_whole_batches(hvd):
+        found = loader.gather(part, -part.numpy(), part.tolist())
+        assert_same(found, (batch, -batch.numpy(), batch.tolist()))
+        fields = [("labels", part), ("outputs", {"scores": part / 2}), (0, -part)]
+        own = UserDict(fields[:: -1 if hvd.rank() else 1])
+        found = loader.gather(rows=own)
+        assert_same(found, {"labels": batch, "outputs": {"scores": batch / 2}, 0: -batch})
+        assert list(found) == list(own)
+
+
+@pytest.mark.ranks(2)
+def test_dicts_with_different_keys_raise_on_all_ranks(hvd):
+    loader, part, _ = next(with_whole_batches(hvd))
+    with pytest.raises(hvd.MismatchError, match="keys 'a', 'b' on rank 0, but 'a' on rank 1"):
+        loader.gather(dict.fromkeys("a" if hvd.rank() else "ab", part))
+
+
+@pytest.mark.parametrize("size", [1, 2, 4])
+def test_tuple_of_fields_causes_a_warning_and_a_tuple_of_rows_does_not(hvd, size):
+    loader = hvd.wrap_loader(DataLoader(range(size * hvd.size()), size * hvd.size()))
+    for part in loader:
+        ragged = loader.gather(tuple(torch.zeros(int(each)) for each in part))
+        assert [len(row) for row in ragged] == list(range(size * hvd.size()))
+        assert len(loader.gather(torch.eye(size).unbind())) == size * hvd.size()
+        pairs = [(part / 2, part), (part, list(map(str, part)))] + [(part, part)] * (size != 2)
+        for pair in pairs:
+            with pytest.warns(RuntimeWarning, match=r"2 fields.*gather\(scores, labels\)"):
+                assert len(loader.gather(pair)) == 2 * hvd.size()
