@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
-from typing import Any, SupportsFloat, TypeVar, cast, overload
+from typing import Any, TypeVar, cast, overload
 
 import numpy
 import torch
@@ -165,7 +165,7 @@ class WrappedLoader(DataLoader[T_co]):
     @overload
     def mean(self, value: numpy.ndarray[Any, Any]) -> numpy.ndarray[Any, Any]: ...
     @overload
-    def mean(self, value: SupportsFloat) -> float: ...
+    def mean(self, value: float | numpy.generic) -> float: ...
     def mean(self, value: Any) -> Any:
         """Returns the mean over the whole latest batch, given that over this rank's part.
 
@@ -189,7 +189,7 @@ class WrappedLoader(DataLoader[T_co]):
     def gather(self, rows: Sequence[T]) -> list[T]: ...
     @overload
     def gather(self, rows: Any, second: Any, /, *more: Any) -> tuple[Any, ...]: ...
-    def gather(self, rows: Any, *more: Any) -> Any:  # type: ignore[misc]
+    def gather(self, rows: Any, *more: Any) -> Any:
         """Returns the rows of the whole latest batch, in order and without repeated samples.
 
         Collective. The result has no gradient.
