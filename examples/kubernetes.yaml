@@ -72,7 +72,7 @@ spec:
         - name: XDG_CACHE_HOME
           value: /tmp/.cache
         - name: PYTHONHASHSEED
-          value: "3353471312"
+          value: "0"
         - name: HORA_RACK
           valueFrom:
             fieldRef:

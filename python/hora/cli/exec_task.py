@@ -1,9 +1,9 @@
 """``hora exec``: gives a task of srun or mpirun the variables of horarun's ranks.
 
-The tasks join a group to learn their hosts and to agree on MASTER_ADDR, MASTER_PORT, a key and a
-hash seed. Each task then leaves the group and replaces itself with the command, so the launcher
-receives the command's exit status, and the command receives the launcher's signals. For the
-exception, see ``_continue_in_child``.
+The tasks join a group to learn their hosts and to agree on MASTER_ADDR, MASTER_PORT and a key. Each
+task then leaves the group and replaces itself with the command, so the launcher receives the
+command's exit status, and the command receives the launcher's signals. For the exception, see
+``_continue_in_child``.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ from hora.launch.options.horovod_variables import (
 )
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables, nccl_variables
 from hora.launch.ranks.exported_variables import describe_conflicts, take_defaults
-from hora.launch.ranks.hash_seed import VARIABLE as HASH_SEED
 from hora.launch.ranks.hash_seed import hash_seed_setting
 from hora.membership.detect import detect
 from hora.membership.launchers.horarun import VARIABLE as HORARUN_SOCKET
@@ -90,7 +89,8 @@ def main(argv: Sequence[str]) -> int:
     environ = dict(os.environ) | ({REPLACE_GLOO: "1"} if args.replace_gloo else {})
     try:
         if HORARUN_SOCKET not in environ:  # horarun has set all variables
-            environ = _task_environment(environ | nccl_variables(environ), args.horovod)
+            environ |= nccl_variables(environ) | hash_seed_setting(environ)
+            environ = _task_environment(environ, args.horovod)
     except (HoraError, OSError) as error:
         return parser.fail(error)
     if environ["RANK"] != "0":
@@ -129,10 +129,8 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
     name = os.uname().nodename
     if (single := _single_rank_of_host(environ)) is not None:
         host = HostEnvironment(HostLayout((1,) * single.size), single.rank, name, horovod=horovod)
-        seed = hash_seed_setting(environ, shared=str(single.size))  # the hosts share nothing else
-        return {**launcher_variables(host, single), **environ, **seed}
+        return {**launcher_variables(host, single), **environ}
     bootstrap, tasks = _gather_tasks()
-    environ = {**environ, HASH_SEED: environ.get(HASH_SEED) or tasks[0]["hash_seed"]}
     topologies = [RankTopology(*task["topology"]) for task in tasks]
     own = topologies[bootstrap.rank]
     layout = HostLayout(tuple(each.local_size for each in topologies if each.local_rank == 0))
@@ -206,7 +204,6 @@ def _gather_tasks() -> tuple[Bootstrap, list[dict[str, Any]]]:
         record: dict[str, Any] = {"cpus": cpus, "topology": bootstrap.placement()}
         if bootstrap.rank == 0:
             record["port"] = _reserve_master_port(bootstrap)
-            record["hash_seed"] = hash_seed_setting(os.environ)[HASH_SEED]
         return bootstrap, allgather_serialized(
             record, lambda value: json.dumps(value).encode(), json.loads, None, global_process_set
         )

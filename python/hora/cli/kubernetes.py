@@ -72,9 +72,7 @@ def main(argv: Sequence[str]) -> int:
         command = ["hora", "exec", "--horovod", "--", *command]
     args.pods = args.num_proc // args.per_pod
     args.env = dict(setting.split("=", 1) for setting in [*_default_variables(args), *args.env])
-    # A Job's pod template is immutable, so only an equal manifest can be applied again.
-    identity = " ".join([args.name, args.image, *command])
-    args.env |= hash_seed_setting({**os.environ, **args.env}, shared=identity)
+    args.env |= hash_seed_setting({**os.environ, **args.env})
     args.mounts = [volume.split("=", 1) for volume in dict.fromkeys(args.volume)]
     # One claim may be mounted at several paths.
     claims = dict.fromkeys(claim for claim, _ in args.mounts)

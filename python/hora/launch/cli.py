@@ -172,8 +172,6 @@ def _with_restarts(spec: JobSpec, limit: int, environ: Mapping[str, str]) -> Job
 
 
 def _with_hash_seed(spec: JobSpec) -> JobSpec:
-    if isinstance(spec.cluster, NodeSpec):
-        return spec  # each launcher derives the seed from the job key
     seed = hash_seed_setting({**os.environ, **spec.settings})
     return replace(spec, settings={**spec.settings, **seed})
 

@@ -15,7 +15,6 @@ from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import Terminal
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.environment import HostEnvironment, job_environment, terminal_variables
-from hora.launch.ranks.hash_seed import hash_seed_setting
 from hora.launch.ranks.local_ranks import HostSlots, LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.worker_group import WorkerGroupListener
@@ -70,8 +69,6 @@ class SingleHostGroup(LocalRanks):
             return
         inherited = {**terminal_variables(spec.size), **os.environ}
         env = job_environment(inherited, spec.settings, host)
-        if node:
-            env |= hash_seed_setting(env, shared=rendezvous.key)
         if failure := self.start_ranks(
             HostSlots(spec.layout, host.index, spec.own_slots),
             spec.command,

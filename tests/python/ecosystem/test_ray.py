@@ -200,11 +200,13 @@ def check_hash_seeds() -> None:
         executor.shutdown()
         return value
 
-    command = ["env", "PYTHONHASHSEED=7", sys.executable, "-c", "print(hash('label'))"]
-    expected = int(subprocess.check_output(command))
+    command = [sys.executable, "-c", "print(hash('label'))"]
+    default, expected = (
+        int(subprocess.check_output(["env", f"PYTHONHASHSEED={seed}", *command])) for seed in (0, 7)
+    )
     os.environ.pop("PYTHONHASHSEED", None)
     start_cluster()
-    assert hash_of_job() != hash_of_job(min_workers=2)
+    assert hash_of_job() == hash_of_job(min_workers=2) == default
     with patch.dict(os.environ, PYTHONHASHSEED="7"):
         assert hash_of_job() == expected
     assert hash_of_job({"PYTHONHASHSEED": 7}, min_workers=2) == expected
@@ -213,7 +215,7 @@ def check_hash_seeds() -> None:
     assert hash_of_job() == expected
 
 
-def test_actors_share_a_new_hash_seed_or_that_of_the_user(tmp_path):
+def test_actors_have_the_hash_seed_0_or_that_of_the_user(tmp_path):
     run(ALONE, __file__, tmp_path, "hash", deadline_s=280)
 
 

@@ -72,14 +72,12 @@ def test_tasks_share_a_private_key_that_is_new_in_each_job(tasks):
     assert first != second
 
 
-def test_tasks_share_a_hash_seed_unless_the_user_has_set_one(tasks):
+def test_tasks_have_the_hash_seed_0_unless_the_user_has_set_one(tasks):
     def seeds(seed_of_task: str) -> list[str]:
         wrapper = ("sh", "-c", f'PYTHONHASHSEED={seed_of_task} exec "$@"', "sh")
         return [task.stdout for task in tasks(*wrapper, *EXEC, "printenv", "PYTHONHASHSEED")]
 
-    first, second = seeds("")
-    assert int(first) == int(second)
-    assert seeds("${SLURM_PROCID%1}") == ["0\n"] * 2  # only rank 0 has the variable
+    assert seeds("") == ["0\n"] * 2
     assert seeds("$SLURM_PROCID") == ["0\n", "1\n"]
 
 
@@ -106,7 +104,7 @@ def test_rank_that_has_its_own_host_does_not_wait_for_its_peers():
     environments = [json.loads(task.stdout) for task in done]
     check_variables(environments, ["a", "b", "c"], horovod=True)
     assert master.items() <= environments[0].items()
-    assert len({env["PYTHONHASHSEED"] for env in environments}) == 1
+    assert {env["PYTHONHASHSEED"] for env in environments} == {os.getenv("PYTHONHASHSEED") or "0"}
 
 
 def test_rank_of_horarun_keeps_its_variables():

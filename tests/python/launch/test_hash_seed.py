@@ -31,26 +31,24 @@ def hash_with_seed(seed: str) -> str:
 
 
 @PLACES
-def test_ranks_share_a_seed_that_is_new_in_each_job(ssh, start, place):
+def test_all_ranks_of_all_jobs_have_the_seed_0(ssh, start, place):
     jobs = [start(*place, *PRINT_HASH, env=env) for env in ({}, {"PYTHONHASHSEED": ""})]
-    (first,), (second,) = (set(job.wait_for(3, "hash ")) for job in jobs)
-    assert first != second
+    assert [job.wait_for(3, "hash ") for job in jobs] == [[hash_with_seed("0")] * 3] * 2
 
 
 @PLACES
 @pytest.mark.parametrize(
     ("options", "inherited"),
-    [((), "0"), (("-x", "PYTHONHASHSEED=0"), "1")],
+    [((), "7"), (("-x", "PYTHONHASHSEED=7"), "1")],
     ids=["inherited", "-x"],
 )
 def test_seed_of_the_user_reaches_all_ranks(ssh, start, place, options, inherited):
     job = start(*place, *options, *PRINT_HASH, env={"PYTHONHASHSEED": inherited})
-    assert job.wait_for(3, "hash ") == [hash_with_seed("0")] * 3
+    assert job.wait_for(3, "hash ") == [hash_with_seed("7")] * 3
 
 
 def test_ranks_of_a_function_share_a_seed():
-    first, second = hora.run(hash, ["label"], num_proc=2)
-    assert first == second
+    assert hora.run(hash, ["label"], num_proc=2) == [int(hash_with_seed("0"))] * 2
 
 
 @pytest.mark.extended
@@ -107,6 +105,6 @@ def test_external_launcher_gets_a_seed(tmp_path, monkeypatch, flag, program):
         assert flag == "--slurm" or "-x PYTHONHASHSEED" in " ".join(command.argv)
         return command.environment["PYTHONHASHSEED"]
 
-    assert int(seed()) != int(seed())
-    monkeypatch.setenv("PYTHONHASHSEED", "0")
     assert seed() == "0"
+    monkeypatch.setenv("PYTHONHASHSEED", "7")
+    assert seed() == "7"

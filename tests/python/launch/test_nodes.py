@@ -195,7 +195,7 @@ def test_two_launchers_make_one_job(start, secret):
     job_ids = {json.loads(line.split("report ", 1)[1])["assignment"]["job_id"] for line in reports}
     assert len(job_ids) == 1
     seeds = {json.loads(line.split("report ", 1)[1])["env"]["PYTHONHASHSEED"] for line in reports}
-    assert len(seeds) == 1
+    assert seeds == {os.getenv("PYTHONHASHSEED") or "0"}
 
 
 def test_master_port_in_use_is_reported(launch, secret):

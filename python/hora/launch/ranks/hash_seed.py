@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
-import secrets
 from collections.abc import Mapping
 
 VARIABLE = "PYTHONHASHSEED"
-_SEED_BYTES = 4  # Python accepts seeds below 2**32
+_DEFAULT = "0"  # a constant, so that a resumed job has the order of the job that it continues
 
 
-def hash_seed_setting(environ: Mapping[str, str], shared: str | None = None) -> dict[str, str]:
-    """Returns the variable with its value in ``environ``, or else with a new random seed.
+def hash_seed_setting(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variable with its value in ``environ``, or else with the default.
 
-    Launchers that do not communicate derive the same seed from a text that they have ``shared``.
     An empty value counts as unset, as it does for Python.
     """
-    if given := environ.get(VARIABLE):
-        return {VARIABLE: given}
-    source = secrets.token_hex() if shared is None else shared
-    digest = hashlib.sha256(f"{VARIABLE} {source}".encode()).digest()
-    return {VARIABLE: str(int.from_bytes(digest[:_SEED_BYTES], "big"))}
+    return {VARIABLE: environ.get(VARIABLE) or _DEFAULT}

@@ -44,7 +44,7 @@ def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
 
 
 @pytest.mark.parametrize("kind", ["job", "trainjob", "pytorchjob", "mpijob"])
-def test_pods_share_a_hash_seed_that_stays_if_the_job_is_applied_again(capsys, monkeypatch, kind):
+def test_pods_have_the_hash_seed_0_unless_the_user_has_set_one(capsys, monkeypatch, kind):
     def seed(*options):
         text = json.dumps(manifests(capsys, "-np", "2", "--kind", kind, *options))
         (value,) = set(re.findall(r'"name": "PYTHONHASHSEED", "value": "(\d+)"', text))
@@ -52,9 +52,9 @@ def test_pods_share_a_hash_seed_that_stays_if_the_job_is_applied_again(capsys, m
         return value
 
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
-    assert seed() == seed("-np", "4") != seed("--name", "other")
-    monkeypatch.setenv("PYTHONHASHSEED", "0")
     assert seed() == "0"
+    monkeypatch.setenv("PYTHONHASHSEED", "5")
+    assert seed() == "5"
     assert seed("--env", "PYTHONHASHSEED=7") == "7"
 
 
