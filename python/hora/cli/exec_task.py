@@ -105,7 +105,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _apply_exported_variables() -> list[str]:
-    """Sets the variables that ``horarun --horovod --mpi`` has sent, and returns any warnings."""
+    """Sets the variables that ``horarun --mpi`` has sent, and returns any warnings."""
     exported = take_defaults(os.environ)
     conflicts = describe_conflicts(exported, os.environ)
     for name, value in exported.items():

@@ -137,8 +137,7 @@ def mpirun_command(
     given = split_option_value("--mpi-args", args.mpi_args)
     defaults: dict[str, str] = {}
     if _is_open_mpi(mpirun):
-        if args.horovod:
-            defaults = encode_defaults(exported_variables(environment, settings))
+        defaults = encode_defaults(exported_variables(environment, settings, args.horovod))
         names = sorted({*forwarded_environment(environment), *settings, *defaults})
         argv += _open_mpi_options(hosts, names, not args.no_prefix, given)
         argv += _open_mpi_ssh_options(args)
@@ -153,8 +152,8 @@ def mpirun_command(
     found = _with_hora_exec([*argv, *given], command, environment | defaults, args, obstacle)
     if defaults and found.warnings and not all(host.is_local for host in hosts):
         warnings.append(
-            "without 'hora exec --horovod', the ranks on other hosts get only selected variables. "
-            "Pass the others as -x NAME"
+            "without 'hora exec', the ranks on other hosts get only selected variables. Pass the "
+            "others as -x NAME"
         )
     return replace(found, warnings=[*warnings, *found.warnings])
 

@@ -1,4 +1,4 @@
-"""With ``--horovod``, remote ranks get the exported variables, as they do from horovodrun."""
+"""Remote ranks get the settings of frameworks, and with ``--horovod`` all exported variables."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ REPORT = (sys.executable, "-c", "import json, os; print(json.dumps(dict(os.envir
 
 @pytest.fixture
 def remote_python(tmp_path):
-    """The interpreter of a host whose login sets DATA_DIR, LR and OMP_SCHEDULE itself."""
+    """The interpreter of a host whose login sets some variables itself."""
     python = tmp_path / "python"
-    exports = "export DATA_DIR=/remote LR=0.1 OMP_SCHEDULE=remote"
+    exports = "export DATA_DIR=/remote LR=0.1 OMP_SCHEDULE=remote XLA_FLAGS=remote"
     python.write_text(f'#!/bin/sh\n[ -n "$RANK" ] || {exports}\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
     return str(python)
@@ -54,6 +54,19 @@ def test_value_of_the_remote_host_is_kept_and_named(ssh, launch, remote_python):
     assert "s3cr3t" not in err and "/remote" not in err
 
 
+def test_remote_rank_gets_the_settings_of_frameworks(ssh, launch, remote_python):
+    settings = ("KERAS_BACKEND", "TF_USE_LEGACY_KERAS", "JAX_ENABLE_X64", "XLA_PYTHON_CLIENT_X")
+    others = ("TF_CONFIG", "JAX_PROCESS_ID", "JAX_CUDA_VISIBLE_DEVICES", "TF_VAR_password", "TOKEN")
+    variables = dict.fromkeys((*settings, *others, "XLA_FLAGS"), "launcher")
+    options = ("--no-prefix", "-H", "one", "--remote-python", remote_python)
+    code, out, err = launch(*options, *REPORT, env=variables)
+    assert code == 0, err
+    env = json.loads(out[0])
+    assert {name for name, value in env.items() if value == "launcher"} == set(settings)
+    assert env["XLA_FLAGS"] == "remote"
+    assert "own value of XLA_FLAGS, which" in err
+
+
 @pytest.fixture
 def open_mpi(tmp_path, monkeypatch):
     """Returns a function that returns the command for Open MPI, with a fake mpirun."""
@@ -83,8 +96,11 @@ def test_task_of_open_mpi_gets_the_exported_variables(open_mpi):
     assert "own value of DATA_DIR, which" in done.stderr
 
 
-def test_open_mpi_gets_no_other_variable_without_horovod(open_mpi):
-    assert not any("TOKEN" in argument for argument in open_mpi(*REPORT).argv)
+def test_open_mpi_gets_only_the_settings_of_frameworks_without_horovod(open_mpi, monkeypatch):
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    argv = str(open_mpi(*REPORT).argv)
+    assert "KERAS_BACKEND" in argv
+    assert "TOKEN" not in argv
 
 
 def test_open_mpi_without_hora_exec_causes_a_warning(open_mpi):

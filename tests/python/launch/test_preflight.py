@@ -22,7 +22,9 @@ FAILURES = {
     "keyless": "keyless: ssh exit 255: me@keyless: Permission denied (publickey). "
     "(Warning: Identity file k not accessible: ",
     "unknown": "unknown: ssh exit 255: ssh: Could not resolve hostname unknown",
-    "changed": "changed: ssh exit 255: Host key verification failed. (log in once manually",
+    "changed": "changed: ssh exit 255: Host key verification failed. (log in once manually, add "
+    "its key to known_hosts, or accept the keys of unknown hosts with --ssh-option "
+    "StrictHostKeyChecking=accept-new)",
     "old": "old: hora 0.0.1 is installed there, but ",
     "garbles": "garbles: the agent's output is garbled: '{\"kind\": Killed' instead of a message",
     "nonsense": "nonsense: the agent's output is garbled: an invalid message",

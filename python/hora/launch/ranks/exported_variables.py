@@ -1,7 +1,7 @@
-"""The variables that remote ranks get only with ``--horovod``, as they do from horovodrun.
+"""The variables that remote ranks get as defaults: a host that sets one itself keeps its value.
 
-They are defaults: a host that sets such a variable itself keeps its value. A value may be a secret,
-so it never appears in a command line or a message.
+They are the settings of frameworks and, with ``--horovod``, all that horovodrun passes on. A value
+may be a secret, so it never appears in a command line or a message.
 """
 
 from __future__ import annotations
@@ -20,23 +20,38 @@ _OF_THIS_HOST = re.compile(
     r"|SSH_(CLIENT|CONNECTION|TTY|AUTH_SOCK|AGENT_PID)|XDG_(RUNTIME_DIR|SESSION_\w+)"
     r"|DBUS_SESSION_BUS_ADDRESS|DISPLAY|PWD|SHLVL|_"
 )
+_FRAMEWORK_PREFIXES = ("KERAS_", "JAX_", "XLA_", "TF_")
+_OF_ONE_TASK = re.compile(
+    r"TF_CONFIG|JAX_(PROCESS_ID|LOCAL_DEVICE_IDS|\w+_VISIBLE_DEVICES|(SLICE|PARTITION)_INDEX"
+    r"|COORDINATOR_BIND_ADDRESS)"
+)
+# Terraform shares TensorFlow's prefix, and keeps credentials in these variables.
+_OF_TERRAFORM = re.compile(r"TF_(VAR|TOKEN|API|HTTP|CLI|CLOUD)_")
 # Every login sets these variables, so a different value needs no warning.
 _SET_BY_LOGIN = frozenset({"HOME", "USER", "LOGNAME", "SHELL", "MAIL", "TERM", "LS_COLORS"})
 # Open MPI's -x overrides the value of a remote host, so a default is sent under another name.
 _DEFAULT_PREFIX = "_HORA_DEFAULT_"
 
 
-def exported_variables(environ: Mapping[str, str], settings: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables of ``environ`` that are neither ``settings`` nor always forwarded."""
+def exported_variables(
+    environ: Mapping[str, str], settings: Mapping[str, str], horovod: bool
+) -> dict[str, str]:
+    """Returns the defaults in ``environ`` that are neither ``settings`` nor always forwarded."""
     forwarded = forwarded_environment(environ)
     return {
         name: value
         for name, value in without_outer_launcher(environ).items()
-        if name not in forwarded
+        if (horovod or _is_framework_setting(name))
+        and name not in forwarded
         and name not in settings
         and not _IGNORED_BY_HOROVOD.match(name)
         and not _OF_THIS_HOST.fullmatch(name)
     }
+
+
+def _is_framework_setting(name: str) -> bool:
+    is_excluded = _OF_ONE_TASK.fullmatch(name) or _OF_TERRAFORM.match(name)
+    return name.startswith(_FRAMEWORK_PREFIXES) and not is_excluded
 
 
 def describe_conflicts(exported: Mapping[str, str], own: Mapping[str, str]) -> list[str]:

@@ -22,7 +22,10 @@ _STDERR_BYTES = 4096
 # ssh and the remote Python report these errors only as text on stderr.
 _HINTS = {
     "No module named 'hora": "install this hora for that Python, or name one with --remote-python",
-    "Host key verification failed": "log in once manually, or add its key to known_hosts",
+    "Host key verification failed": (
+        "log in once manually, add its key to known_hosts, or accept the keys of unknown hosts "
+        "with --ssh-option StrictHostKeyChecking=accept-new"
+    ),
 }
 _MISSING_KEY_WARNING = "Warning: Identity file"
 

@@ -29,7 +29,7 @@ class Variables:
     The host's own environment overrides ``exported``, but not the other two.
     """
 
-    exported: dict[str, str]  # only with --horovod
+    exported: dict[str, str]
     forwarded: dict[str, str]
     settings: dict[str, str]  # from horarun's options
 

@@ -68,7 +68,7 @@ class Preflight:
         self._heartbeats = heartbeats
         self._interfaces = configured_interfaces({**os.environ, **spec.settings})
         self._forwarded = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
-        self._exported = exported_variables(os.environ, spec.settings) if spec.horovod else {}
+        self._exported = exported_variables(os.environ, spec.settings, spec.horovod)
         self._required_files = required_files(spec.command)
         self._scripts = scripts_of(spec.command)
         self._script_versions = ScriptVersions()
