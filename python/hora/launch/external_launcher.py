@@ -21,7 +21,11 @@ from hora.launch.options.host_options import hosts_and_size, split_option_value
 from hora.launch.options.host_warnings import check_hosts
 from hora.launch.options.hosts import Host
 from hora.launch.options.python_command import is_this_python
-from hora.launch.options.slurm_allocation import slurm_program
+from hora.launch.options.slurm_allocation import (
+    per_node_options,
+    srun_with_options,
+    without_task_counts,
+)
 from hora.launch.ranks.environment import forwarded_environment, without_outer_launcher
 from hora.launch.ranks.exported_variables import encode_defaults, exported_variables
 from hora.launch.ranks.hash_seed import hash_seed_setting
@@ -88,22 +92,24 @@ def srun_command(
 ) -> ExecCommand:
     """Returns the srun command. Raises UsageError without srun or an allocation."""
     _reject_supervised_options(args, "--slurm")
-    srun = slurm_program("srun")
-    argv = [srun, "--kill-on-bad-exit=1", "--distribution=block", "--mpi=none"]
+    defaults = {"PYTHONUNBUFFERED": "1"}
+    environment = {**defaults, **without_outer_launcher(os.environ), **settings}
+    environment |= (seed := hash_seed_setting(environment))
+    options = ["--kill-on-bad-exit=1", "--distribution=block"]
     if args.size:
-        argv.append(f"--ntasks={args.size}")
+        options.append(f"--ntasks={args.size}")
     if args.per_node and not args.per_node.isdigit():
         raise UsageError(
             f"--nproc-per-node {args.per_node} with --slurm: give a number, because the compute "
             "nodes may have other devices than this host"
         )
     if args.per_node:
-        argv.append(f"--ntasks-per-node={args.per_node}")
+        options += per_node_options(int(args.per_node))
+        environment = without_task_counts(environment)
     if not args.no_prefix:
-        argv.append("--label")
-    argv += split_option_value("--slurm-options", args.slurm_options)
-    environment = {"PYTHONUNBUFFERED": "1", **without_outer_launcher(os.environ), **settings}
-    environment |= hash_seed_setting(environment)
+        options.append("--label")
+    options += split_option_value("--slurm-options", args.slurm_options)
+    argv = srun_with_options(options, {**defaults, **seed, **settings})
     return _with_hora_exec([*argv, "--"], command, environment, args)
 
 

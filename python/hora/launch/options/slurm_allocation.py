@@ -1,12 +1,17 @@
-"""The nodes of the Slurm allocation, for a job that outlives a failure under horarun."""
+"""The Slurm allocation: its nodes, their numbers of ranks, and the job steps that use them.
+
+srun starts either the ranks themselves or, in a job that outlives a failure, one agent on each
+node. Both ways must result in the same number of ranks.
+"""
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from hora.errors import UsageError, reraising
 from hora.launch.options.elastic_options import needs_agents
@@ -21,6 +26,16 @@ _INCOMPATIBLE_FLAGS = {
     "nnodes": "--nnodes",
     **SSH_FLAGS,
 }
+# The requests of the job that srun reads from its environment, and applies to each step.
+_TASK_COUNTS = ("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_GPU")
+_GPU_REQUESTS = (
+    "SLURM_GPUS", "SLURM_GPUS_PER_TASK", "SLURM_GPUS_PER_SOCKET", "SLURM_NTASKS_PER_GPU",
+    "SLURM_CPUS_PER_GPU", "SLURM_MEM_PER_GPU", "SLURM_GPU_BIND", "SLURM_TRES_PER_TASK",
+    "SLURM_TRES_BIND",
+)  # fmt: skip
+_COUNT_OPTION = re.compile(r"-[nN]|--ntasks|--nodes")
+# By default, srun follows sbatch --export, and then drops the variables that horarun has set.
+_STEP_OPTIONS = ("--mpi=none", "--export=ALL")
 
 
 def validate_slurm_options(args: argparse.Namespace) -> None:
@@ -50,28 +65,114 @@ def slurm_program(name: str) -> str:
     )
 
 
-def allocated_hosts(options: Sequence[str]) -> tuple[Host, ...]:
-    """Returns the live nodes. Each node's agent gets its own job step. Raises UsageError."""
-    srun = slurm_program("srun")
-    one_task = (srun, "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--mpi=none")
-    if "SLURM_LABELIO" in os.environ or {"-l", "--label"} & set(options):
-        raise UsageError(
-            "--slurm --min-np: horarun labels the output itself. Unset SLURM_LABELIO, and remove "
-            "--label from --slurm-options"
-        )
+def srun_with_options(options: Sequence[str], variables: Iterable[str]) -> list[str]:
+    """Returns srun and ``options``. The tasks get ``variables`` even if an option omits them."""
+    argv = [slurm_program("srun"), *_STEP_OPTIONS, *options]
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--export", nargs="?", const="ALL", default="ALL")
+    exported = parser.parse_known_args(options)[0].export
+    if exported.upper().split(",")[0] != "ALL":
+        listed = [] if exported.upper() == "NONE" else [exported]
+        argv.append(f"--export={','.join([*listed, *variables])}")
+    return argv
+
+
+def per_node_options(ranks: int) -> list[str]:
+    """Returns the options for ``ranks`` tasks on each node. srun needs ``without_task_counts``."""
+    nodes = int(os.environ.get("SLURM_JOB_NUM_NODES") or 1)
+    tasks = native.parse_slurm_counts(os.environ.get("SLURM_TASKS_PER_NODE", ""), nodes)
+    # srun would reject the step, or move tasks to the nodes that have more CPUs.
+    exceeds_allocation = ranks > min(tasks, default=ranks)
+    return [f"--ntasks-per-node={ranks}", *(["--overcommit"] if exceeds_allocation else [])]
+
+
+def without_task_counts(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns ``environ`` without the counts that srun would prefer to ``--ntasks-per-node``."""
+    return _without(environ, _TASK_COUNTS)
+
+
+def agent_step_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns srun's environment for an agent. A step that requests no GPUs gets its node's."""
+    return _without(environ, _GPU_REQUESTS)
+
+
+def gpu_requests(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that ``agent_step_environment`` removes."""
+    return {name: environ[name] for name in _GPU_REQUESTS if name in environ}
+
+
+def allocated_hosts(options: Sequence[str], size: int | None, wanted: int) -> tuple[Host, ...]:
+    """Returns the live nodes. Each node's agent gets its own job step. Raises UsageError.
+
+    ``size`` is the value of ``-np``. If the job has requested no number of tasks, the nodes get at
+    least ``wanted`` slots in total, as far as they have CPUs.
+    """
+    one_task = (slurm_program("srun"), "--nodes=1", "--ntasks=1", "--ntasks-per-node=1")
+    _validate_agent_options(options)
     names = _query("scontrol", "show", "hostnames")
     # The environment still lists the nodes that have failed since the job started.
     jobs = _query("squeue", "-h", "-o%A %N", f"--jobs={os.environ['SLURM_JOB_ID']}")
     # For a job array, squeue also lists the other jobs.
     node_list = jobs[jobs.index(os.environ["SLURM_JOB_ID"]) + 1]
-    alive = _query("scontrol", "show", "hostnames", node_list)
-    tasks = _counts_by_node("SLURM_TASKS_PER_NODE", len(names))
+    alive = set(_query("scontrol", "show", "hostnames", node_list))
+    tasks = _requested_tasks(len(names))
     cpus = _counts_by_node("SLURM_JOB_CPUS_PER_NODE", len(names))
+    if not tasks or (size or 0) > sum(tasks):
+        usable = [count * (name in alive) for name, count in zip(names, cpus, strict=True)]
+        total = max(size, len(alive)) if size else max(wanted, _default_tasks(len(alive), options))
+        tasks = _distribute(total, usable)
+    step = (*one_task, "--overlap", *_STEP_OPTIONS)
     return tuple(
-        Host(name, slots, srun=(*one_task, f"--nodelist={name}", f"-c{count}", *options))
+        Host(name, slots, srun=(*step, f"--nodelist={name}", f"-c{count}", *options))
         for name, slots, count in zip(names, tasks, cpus, strict=True)
         if name in alive
     )
+
+
+def _validate_agent_options(options: Sequence[str]) -> None:
+    if "SLURM_LABELIO" in os.environ or {"-l", "--label"} & set(options):
+        raise UsageError(
+            "--slurm --min-np: horarun labels the output itself. Unset SLURM_LABELIO, and remove "
+            "--label from --slurm-options"
+        )
+    if counts := list(filter(_COUNT_OPTION.match, options)):
+        raise UsageError(
+            f"--slurm-options {counts[0]}: with --max-restarts or --min-np, srun starts one agent "
+            "on each node. Set the number of ranks with -np or --nproc-per-node"
+        )
+
+
+def _requested_tasks(nodes: int) -> list[int]:
+    """Returns the tasks of each node, or [] if the job has requested no number of tasks."""
+    # Without a request, this variable counts the tasks that would fit.
+    limits = _counts_by_node("SLURM_TASKS_PER_NODE", nodes)
+    if (total := os.environ.get("SLURM_NTASKS", "")).isdecimal():
+        return _distribute(int(total), limits)
+    return limits if os.environ.keys() & {"SLURM_NTASKS_PER_NODE", *_TASK_COUNTS} else []
+
+
+def _default_tasks(nodes: int, options: Sequence[str]) -> int:
+    """Returns the number of tasks that srun starts if nothing requests one. May run a job step."""
+    is_inherited = os.environ.keys() & {"SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK"}
+    if not is_inherited and not any(each.startswith(("-c", "--cpus-per-t")) for each in options):
+        return nodes
+    # --cpus-per-task changes the default, and it depends on Slurm's release whether srun inherits
+    # that option from the job.
+    step = (f"--nodes={nodes}", "--overlap", *options, *_STEP_OPTIONS)
+    return int(_query("srun", *step, "printenv", "SLURM_STEP_NUM_TASKS")[0])
+
+
+def _distribute(total: int, limits: Sequence[int]) -> list[int]:
+    """Gives each node one task in turn, up to its limit, until there are ``total`` tasks."""
+    counts = [0] * len(limits)
+    turns = sorted((turn, node) for node, limit in enumerate(limits) for turn in range(limit))
+    for _, node in turns[:total]:
+        counts[node] += 1
+    return counts
+
+
+def _without(environ: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
+    return {name: value for name, value in environ.items() if name not in names}
 
 
 def _query(program: str, *arguments: str) -> list[str]:

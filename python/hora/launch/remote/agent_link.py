@@ -7,7 +7,7 @@ import selectors
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -43,12 +43,14 @@ class AgentLink:
         selector: selectors.BaseSelector,
         on_message: Callable[[dict[str, Any]], None],
         heartbeat_interval_s: float,
+        env: Mapping[str, str] | None = None,
     ) -> None:
-        """Starts the process. Raises OSError."""
+        """Starts the process, by default in the launcher's environment. Raises OSError."""
         self._heartbeat_interval_s = heartbeat_interval_s
         self._clock = RunningClock(heartbeat_interval_s)
         self._process = subprocess.Popen(
             argv,
+            env=env,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -16,6 +16,7 @@ from hora.launch.elastic.discovery import Discovery
 from hora.launch.elastic.generations import Generation, Generations
 from hora.launch.elastic.host_backoff import HostBackoff
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec
+from hora.launch.options.slurm_allocation import agent_step_environment
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
 from hora.launch.ranks.event_loop import min_timeout
@@ -226,8 +227,9 @@ class MultiHostGroup:
 
         flags = [SERVERS_FLAG] if self._spec.servers_on_host(agent.index) > 0 else []
         argv = agent_argv(agent.host, self._ssh, *flags)
+        env = agent_step_environment(os.environ) if agent.host.srun else None
         try:
-            link = AgentLink(argv, self._selector, on_line, self._heartbeats.interval_s)
+            link = AgentLink(argv, self._selector, on_line, self._heartbeats.interval_s, env)
         except OSError as error:
             agent.fail(f"{argv[0]} cannot be started: {error.strerror}")
             return

@@ -13,6 +13,7 @@ from hora.errors import HoraError
 from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
 from hora.launch.options.python_command import with_interpreter
+from hora.launch.options.slurm_allocation import gpu_requests
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.ranks.exported_variables import exported_variables
 from hora.launch.ranks.signals import is_in_slurm_job
@@ -301,9 +302,11 @@ class Preflight:
         command = list(self._spec.command)
         if self._ssh.python and not agent.host.is_local:
             command = with_interpreter(command, self._ssh.python)
-        inherits_environment = agent.host.is_local or bool(agent.host.srun)
+        exported = {} if agent.host.is_local else self._exported
+        if agent.host.srun:  # srun has passed on all other variables
+            exported = gpu_requests(os.environ)
         variables = messages.Variables(
-            exported={} if inherits_environment else self._exported,
+            exported=exported,
             forwarded=self._forwarded,
             settings=self._settings_for(agent.host),
         )

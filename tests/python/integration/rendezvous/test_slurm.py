@@ -14,6 +14,7 @@ from support.jobs.launched import HORARUN
 from support.launchers.pmi_ranks import WITHOUT_HOME, steps
 from support.launchers.ranks import check_ranks, rank_words
 from support.launchers.slurm import Slurm, unavailable_reason
+from support.launchers.slurm_allocations import each_allocation
 from support.package import manual
 from support.package.manual_commands import check, prepare, shell
 from support.recovery import checksum_job
@@ -147,6 +148,28 @@ def test_horarun_returns_a_ranks_exit_code(slurm, rank_env):
     launcher = (*HORARUN, "--slurm", "-np", "1")
     code, _, err = slurm.run("salloc", "-n", "1", *launcher, "sh", "-c", "exit 7", env=rank_env)
     assert code == 7, err
+
+
+@each_allocation
+def test_both_ways_of_starting_have_the_same_ranks(slurm, tmp_path, allocation):
+    report = "sh -c 'echo $SLURMD_NODENAME $LR $HORA_DATA_PLANE ${CUDA_VISIBLE_DEVICES:-none}'"
+    options = f"--slurm --no-prefix -x LR=0.1 --data-plane=auth {allocation.horarun}"
+    ways = {"tasks": "", "agents": "--max-restarts=1 --spares=0"}
+    lines = [f"export HORA_RENDEZVOUS_DIR={tmp_path}/jobs", "env >env"]
+    lines += [f"{shlex.join(HORARUN)} {options} {way} {report} >{name}" for name, way in ways.items()]
+    argv = ("sbatch", "--parsable", f"--chdir={tmp_path}", "--output=log", *allocation.sbatch.split())
+    code, out, err = slurm.run(*argv, "--wrap", " && ".join(lines))
+    assert code == 0, err
+    assert slurm.wait_for_job(out.strip(), 120) == "COMPLETED", (tmp_path / "log").read_text()
+    recorded = {f"{name}={value}" for name, value in allocation.environment.items()}
+    assert recorded <= set((tmp_path / "env").read_text().splitlines())
+    for name in ways:
+        ranks = [line.split() for line in (tmp_path / name).read_text().splitlines()]
+        assert {tuple(rank[1:3]) for rank in ranks} == {("0.1", "auth")}, name
+        nodes = [[rank[3] for rank in ranks if rank[0] == node] for node in ("n1", "n2")]
+        assert tuple(map(len, nodes)) == allocation.ranks, name
+        gpus = tuple(len(set(",".join(node).split(",")) - {"none"}) for node in nodes)
+        assert allocation.gpus in (None, gpus), name
 
 
 def test_commands_of_the_manual(slurm, tmp_path):

@@ -129,18 +129,20 @@ class Slurm:
             f"ProctrackType=proctrack/{self._proctrack}\n"
             "TaskPlugin=task/none\nSelectType=select/cons_tres\n"
             "SelectTypeParameters=CR_Core\nMpiDefault=none\nReturnToService=2\n"
-            "SwitchType=switch/none\n"
+            "SwitchType=switch/none\nGresTypes=gpu\n"
             "JobAcctGatherType=jobacct_gather/none\nAccountingStorageType=accounting_storage/none\n"
             "SlurmdParameters=config_overrides\n"
             # With config_overrides, Slurm does not check the real number of CPUs.
             + "".join(
                 f"NodeName={node} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} CPUs=16 "
-                "RealMemory=1000\n"
+                "RealMemory=1000 Gres=gpu:4\n"
                 for node, port in zip(("n1", "n2"), ports[2:], strict=True)
             )
             + "PartitionName=debug Nodes=n1,n2 Default=YES State=UP OverSubscribe=FORCE:8\n"
             + self._settings
         )
+        # Slurm accepts any device file as a GPU.
+        (folder / "gres.conf").write_text("Name=gpu File=/dev/null,/dev/zero,/dev/full,/dev/random\n")
         (folder / "state").mkdir()
 
     def _daemon(self, name: str, *argv: str) -> None:

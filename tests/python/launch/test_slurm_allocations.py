@@ -1,0 +1,82 @@
+"""``horarun --slurm`` with the variables of recorded allocations, and without a Slurm."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import pytest
+from hora.errors import UsageError
+from hora.launch.cli import parse_command_line
+from support.launchers.slurm_allocations import ALLOCATIONS, each_allocation
+
+PROGRAMS = {"scontrol": "echo n1 n2", "squeue": "echo '7 n[1-2]'", "srun": "echo 8"}
+
+
+@pytest.fixture
+def parse(tmp_path, monkeypatch):
+    """Returns a function that parses horarun's options in an allocation."""
+    for name, code in PROGRAMS.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{code}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+
+    def parse(allocation, *options):
+        for name, value in {"SLURM_JOB_ID": "7", **allocation.environment}.items():
+            monkeypatch.setenv(name, value)
+        argv = ["--slurm", *allocation.horarun.split(), *options, sys.executable]
+        return parse_command_line(argv, "horarun")
+
+    return parse
+
+
+def tasks_of_srun(command) -> int:
+    """Applies srun(1): --ntasks takes precedence, and the default is one task per node."""
+    options = dict(each.partition("=")[::2] for each in command.argv)
+    env = command.environment
+    per_node = options.get("--ntasks-per-node") or env.get("SLURM_NTASKS_PER_NODE", 1)
+    return int(options.get("--ntasks") or env.get("SLURM_NTASKS") or 2 * int(per_node))
+
+
+@each_allocation
+def test_both_ways_of_starting_have_the_same_ranks(parse, allocation):
+    assert tasks_of_srun(parse(allocation)) == sum(allocation.ranks)
+    for option in ("--max-restarts=1", "--min-np=1"):
+        assert tuple(parse(allocation, option).layout.sizes) == allocation.ranks
+
+
+def find(sbatch: str):
+    return next(each for each in ALLOCATIONS if each.sbatch == sbatch)
+
+
+@pytest.mark.parametrize(
+    ("options", "ranks"), [(["--min-np=4"], (2, 2)), (["--min-np=2", "--max-np=5"], (3, 2))]
+)
+def test_elastic_limits_apply_if_the_allocation_requests_no_tasks(parse, options, ranks):
+    assert tuple(parse(find("-N2 --exclusive"), *options).layout.sizes) == ranks
+
+
+def test_srun_decides_the_effect_of_cpus_per_task(parse, monkeypatch):
+    monkeypatch.setenv("SLURM_CPUS_PER_TASK", "4")
+    assert tuple(parse(find("-N2 --exclusive"), "--max-restarts=1").layout.sizes) == (4, 4)
+
+
+@pytest.mark.parametrize("option", ["-n 2", "-N1", "--ntasks-per-node=2"])
+def test_count_in_slurm_options_is_rejected_for_agents(parse, option):
+    with pytest.raises(UsageError, match="Set the number of ranks with -np or --nproc-per-node"):
+        parse(find("-N2"), "--max-restarts=1", "--slurm-options", option)
+
+
+@pytest.mark.parametrize(
+    ("given", "exported"),
+    [
+        ("-v", "ALL"),
+        ("--export=ALL,A=1", "ALL,A=1"),
+        ("--export=NONE", "PYTHONUNBUFFERED,PYTHONHASHSEED,LR"),
+        ("--export A=1,B", "A=1,B,PYTHONUNBUFFERED,PYTHONHASHSEED,LR"),
+    ],
+)
+def test_srun_exports_the_variables_of_horarun(parse, given, exported):
+    command = parse(find("-N2 --export=NONE"), "-x", "LR=0.1", "--slurm-options", given)
+    last = [each for each in command.argv if each.startswith("--export")][-1]
+    assert last == f"--export={exported}"
