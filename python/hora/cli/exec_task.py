@@ -28,11 +28,14 @@ from hora.frameworks.objects import allgather_serialized
 from hora.launch.external_launcher import ExecCommand
 from hora.launch.options.command import resolve_command
 from hora.launch.options.cpu_binding import default_threads
+from hora.launch.options.flags import argparse_type
 from hora.launch.options.horovod_variables import (
     ALIAS_FOLDER,
     horovod_settings,
     python_path_with_alias,
 )
+from hora.launch.output.stdout_ranks import StdoutRanks
+from hora.launch.output.terminal import STDOUT
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables, nccl_variables
 from hora.launch.ranks.exported_variables import describe_conflicts, take_defaults
 from hora.launch.ranks.hash_seed import hash_seed_setting
@@ -71,6 +74,12 @@ def main(argv: Sequence[str]) -> int:
     )
     for flag in ("--horovod", "--replace-gloo"):
         parser.add_argument(flag, action="store_true", help=f"as horarun {flag}")
+    parser.add_argument(
+        "--stdout-ranks",
+        type=argparse_type(StdoutRanks.parse),
+        metavar="RANKS",
+        help="as horarun --stdout-ranks",
+    )
     parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="what to run")
     args = parser.parse_args(argv)
     host_warnings = _apply_exported_variables()
@@ -91,6 +100,8 @@ def main(argv: Sequence[str]) -> int:
         if HORARUN_SOCKET not in environ:  # horarun has set all variables
             environ |= nccl_variables(environ) | hash_seed_setting(environ)
             environ = _task_environment(environ, args.horovod)
+        if args.stdout_ranks:
+            _select_stdout(args.stdout_ranks, environ)
     except (HoraError, OSError) as error:
         return parser.fail(error)
     if environ["RANK"] != "0":
@@ -102,6 +113,14 @@ def main(argv: Sequence[str]) -> int:
     except OSError as error:
         print(f"hora exec: cannot run {command[0]}: {error.strerror}", file=sys.stderr)
         return _EXIT_CANNOT_EXECUTE
+
+
+def _select_stdout(ranks: StdoutRanks, environ: Mapping[str, str]) -> None:
+    """Discards this task's stdout unless it is one of ``ranks``. Raises UsageError."""
+    ranks.validate(int(environ["WORLD_SIZE"]))
+    if int(environ["RANK"]) not in ranks:
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), STDOUT)
 
 
 def _apply_exported_variables() -> list[str]:

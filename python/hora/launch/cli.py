@@ -136,7 +136,15 @@ def _job_spec(
     _validate_backend(environ.get("HORA_BACKEND", ""), layout.size, cluster is not None)
     if args.directory and not args.dry_run:
         _create_output_directory(args.directory, layout, cluster)
-    style = OutputStyle(not args.no_prefix, args.prefix_timestamp, args.quiet, args.directory)
+    if args.stdout_ranks and not args.script:  # host discovery may add ranks
+        args.stdout_ranks.validate(layout.size)
+    style = OutputStyle(
+        prefix=not args.no_prefix,
+        timestamp=args.prefix_timestamp,
+        quiet=args.quiet,
+        directory=args.directory,
+        stdout_ranks=args.stdout_ranks,
+    )
     warnings += ignored_flag_warnings(args) + unused_launcher_option_warnings(args)
     warnings += single_host_warnings(args, needs_store(environ)) if cluster is None else []
     elastic = elastic_spec(args, layout.size)

@@ -155,6 +155,8 @@ def mpirun_command(
     warnings = check_hosts(args, hosts, environment, layout)
     # With ":", mpirun starts several commands, and hora knows only one.
     obstacle = "':' is used" if ":" in (*given, *command) else ""
+    if obstacle:
+        _reject_options(args, {"stdout_ranks": "--stdout-ranks"}, "':', which starts several programs")
     found = _with_hora_exec([*argv, *given], command, environment | defaults, args, obstacle)
     if defaults and found.warnings and not all(host.is_local for host in hosts):
         warnings.append(
@@ -195,8 +197,10 @@ def _with_hora_exec(
             f"the ranks do not get RANK and torchrun's other variables, because {obstacle}. If "
             "they need them, put 'hora exec' directly before the program"
         )
-        return ExecCommand([*launcher, *command], environment, args.verbose, [warning])
+        wrapper = args.stdout_ranks.shell_wrapper(args.slurm) if args.stdout_ranks else []
+        return ExecCommand([*launcher, *wrapper, *command], environment, args.verbose, [warning])
     flags = ["--horovod"] if args.horovod else []
+    flags += [f"--stdout-ranks={args.stdout_ranks}"] if args.stdout_ranks else []
     wrapper = [python, "-m", "hora.cli", "exec", *flags, "--"]
     return ExecCommand([*launcher, *wrapper, *command], environment, args.verbose)
 

@@ -193,8 +193,10 @@ class Job:
             elif not self._is_interrupted and not self._is_killing:
                 self._schedule.plan(*self._terminate_after(0))
 
-    def on_new_generation(self, size: int) -> None:
+    def on_new_generation(self, slots: Sequence[int]) -> None:
         """Reports a change of size and enforces the reset limit."""
+        self._outputs.on_new_generation(slots)
+        size = len(slots)
         self._reported = [rank for rank in self._reported if rank in self._group.ranks]
         if not self._controller.is_recovering:
             return

@@ -158,7 +158,7 @@ class SingleHostGroup(LocalRanks):
 
     def start_generation(self, generation: Generation) -> None:
         """Opens a rendezvous endpoint and sends every member its assignment."""
-        self._listener.on_new_generation(generation.size)
+        self._listener.on_new_generation(generation.slots)
         try:
             rendezvous = self._open_endpoint(generation.size, new_job_id(), generation.number)
         except (HoraError, OSError) as error:

@@ -81,6 +81,11 @@ def test_tasks_have_the_hash_seed_0_unless_the_user_has_set_one(tasks):
     assert seeds("$SLURM_PROCID") == ["0\n", "1\n"]
 
 
+def test_only_the_stdout_of_the_chosen_tasks_is_kept(tasks):
+    done = tasks(*EXEC, "--stdout-ranks=1", "sh", "-c", "echo out; echo err >&2")
+    assert [(task.stdout, task.stderr) for task in done] == [("", "err\n"), ("out\n", "err\n")]
+
+
 def test_master_port_stays_reserved_in_the_port_range(tasks):
     code = """import os
 from hora._internal.ports import reserve_port

@@ -42,7 +42,9 @@ _SECTIONS: Mapping[str, tuple[str, tuple[str, ...]]] = {
 }
 _CONTROLLERS = ("gloo", "mpi", "jsrun")
 # Flags with comma-separated values, which the file may give as a list.
-_LIST_FLAGS = ("--hosts", "--network-interfaces", "--network-interface", "--preload")
+_LIST_FLAGS = (
+    "--hosts", "--network-interfaces", "--network-interface", "--preload", "--stdout-ranks",
+)  # fmt: skip
 _NULL = "tag:yaml.org,2002:null"
 
 

@@ -13,8 +13,9 @@ from hora.config.parsers import did_you_mean, expanded_path, int_in_range
 from hora.errors import UsageError, reraising
 from hora.launch.options import flags
 from hora.launch.options.elastic_options import ELASTIC
-from hora.launch.options.flags import Option, Setting, add_options, integer
+from hora.launch.options.flags import Option, Setting, add_options, argparse_type, integer
 from hora.launch.options.host_options import LAUNCHER_ARGUMENTS, LAUNCHERS, NODES, SSH
+from hora.launch.output.stdout_ranks import StdoutRanks
 
 MAX_RANKS = 1 << 20
 # The prefixes of torchrun's options that horarun lacks, with what replaces them.
@@ -22,6 +23,7 @@ _TORCHRUN_ONLY = (
     ("--rdzv-", "Remove it. On several hosts, give --hosts to one horarun, or --nnodes, "
      "--node-rank, --master-addr, --master-port and --secret-file to one on each host"),
     (("--log-dir", "--redirects", "--tee"), "Use --output-dir to save the output of each rank"),
+    ("--local-ranks-filter", "Use --stdout-ranks, which takes global ranks"),
     ("--no-python", "Remove it: horarun runs only .py files in Python"),
     ("--local-addr", "Use --advertise-address or --network-interfaces"),
 )  # fmt: skip
@@ -42,9 +44,9 @@ examples:
 """
 # --help lists only these options. --help-all lists them first, instead of under their topics.
 _COMMON_FLAGS = (
-    "-np", "-x", "--replace-gloo", "--horovod", "--output-dir", "--hosts", "--hostfile",
-    "--network-interfaces", "--compress", "--max-restarts", "--min-np", "--dry-run", "--help",
-    "--help-all",
+    "-np", "-x", "--replace-gloo", "--horovod", "--output-dir", "--stdout-ranks", "--hosts",
+    "--hostfile", "--network-interfaces", "--compress", "--max-restarts", "--min-np", "--dry-run",
+    "--help", "--help-all",
 )  # fmt: skip
 _ADVANCED_DESCRIPTION = "Most jobs need none of the options in the following groups."
 _ELASTIC_DESCRIPTION = """\
@@ -204,6 +206,9 @@ _OUTPUT = (
     Option(("--output-dir", "--output-filename"),
            "also save each rank's raw output as DIR/rank.<N>/stdout and stderr",
            "DIR", dest="directory", type=lambda text: Path(expanded_path(text))),
+    Option(("--stdout-ranks",),
+           "show the stdout of only these ranks, such as 0 or 0,4-7; the stderr of every rank "
+           "still appears", "RANKS", type=argparse_type(StdoutRanks.parse)),
     Option(("--quiet",), "hide the ranks' output, except the end of a failed rank's stderr"),
     Option(("--no-prefix",), "do not prefix lines with the rank"),
     Option(("--prefix-timestamp", "-prefix-timestamp", "--prefix-output-with-timestamp"),

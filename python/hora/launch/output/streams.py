@@ -7,6 +7,7 @@ import re
 import selectors
 import time
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import BinaryIO
 
 from hora.launch.output.interrupts import InterruptFilter, Interrupts
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
+from hora.launch.output.stdout_ranks import StdoutRanks
 from hora.launch.output.terminal import STDERR, STDOUT, Terminal
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 
@@ -35,6 +37,12 @@ class OutputStyle:
     quiet: bool = False
     directory: Path | None = None
     append: bool = False  # append to existing files
+    stdout_ranks: StdoutRanks | None = None  # None: all ranks
+
+    def shows(self, rank: int, fd: int) -> bool:
+        """Returns whether the STDOUT or STDERR of a rank is displayed."""
+        is_selected = fd == STDERR or self.stdout_ranks is None or rank in self.stdout_ranks
+        return is_selected and not self.quiet
 
 
 @dataclass(frozen=True)
@@ -83,6 +91,7 @@ class RankStream:
         filters: tuple[InterruptFilter, TracebackFilter],
     ) -> None:
         self.is_open = True
+        self.is_shown = style.shows(rank, fd)
         self.tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
         self._rank = rank
         self._fd = fd
@@ -105,7 +114,7 @@ class RankStream:
         self._record(data)
         for line in self._lines.feed(data):
             self._show(line)
-        if self._rank == 0 and not self._style.quiet:
+        if self._rank == 0 and self.is_shown:
             # A line that ends in a bare "\r" stays visible until the next text overwrites it.
             live = self._lines.pending.removesuffix(b"\r") or self._overwritten
             self._terminal.live(self._fd, self._decorate(live) if live else b"")
@@ -142,7 +151,7 @@ class RankStream:
         self._overwritten = b""
         if not line.overwritten:
             self.tail.append(text)
-        if self._style.quiet:
+        if not self.is_shown:
             return
         if self._rank == 0:
             self._terminal.live(self._fd, b"")
@@ -213,6 +222,15 @@ class RankOutputs:
             folder.mkdir(parents=True, exist_ok=True)
             for fd, name in _NAMES.items():
                 self._streams[rank, fd].record_to(folder / name, append=append)
+
+    def on_new_generation(self, slots: Sequence[int]) -> None:
+        """Applies ``--stdout-ranks`` to the members, whose streams ``slots`` lists in rank order.
+
+        A stream keeps the number with which its process has started, even if its rank changes.
+        """
+        for rank, slot in enumerate(slots):
+            if stream := self._streams.get((slot, STDOUT)):
+                stream.is_shown = self._style.shows(rank, STDOUT)
 
     def feed(self, rank: int, fd: int, data: bytes) -> None:
         """Handles data that the rank wrote to STDOUT or STDERR."""

@@ -105,8 +105,8 @@ class WorkerGroupListener(Protocol):
     def on_ranks_exited(self, ranks: Sequence[Rank]) -> None:
         """Handles processes that exited at the same time."""
 
-    def on_new_generation(self, size: int) -> None:
-        """Handles the start of a generation with ``size`` ranks."""
+    def on_new_generation(self, slots: Sequence[int]) -> None:
+        """Handles the start of a generation, whose ``slots`` are in rank order."""
 
     def on_start_failed(self, errors: Sequence[str]) -> None:
         """Handles a failure to start the job or one of its ranks."""

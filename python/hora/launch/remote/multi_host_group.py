@@ -392,7 +392,7 @@ class MultiHostGroup:
     def start_generation(self, generation: Generation) -> None:
         """Restarts the store with a new key and sends the generation to all agents."""
         self._scaler.on_new_generation()
-        self._listener.on_new_generation(generation.size)
+        self._listener.on_new_generation(generation.slots)
         hosts = [self._agents[index] for index, slots in enumerate(generation.hosts) if slots]
         try:
             self._preflight.renew_store(hosts)
