@@ -58,7 +58,8 @@ PAGES = {
          "broadcast_parameters broadcast_optimizer_state"),
         ("Batch normalization", "hora.torch", "SyncBatchNorm convert_sync_batchnorm"),
         ("Metrics", "hora.torch", "DistributedLossReducer Metric MetricAverager metric_average"),
-        ("Rank 0", "hora.torch", "is_primary print_rank0 save_on_primary"),
+        ("Rank 0", "hora.torch", "is_primary print_rank0 save_on_primary load_from_primary"),
+        ("Seeds", "hora.torch", "set_seed"),
     )),
     "elastic": ("Elastic training", (
         ("Training loop and state", "hora.torch.elastic", "run TorchState ObjectState State"),

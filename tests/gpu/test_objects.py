@@ -21,6 +21,14 @@ def test_cuda_tensors_arrive_on_the_current_gpu(hvd, allow_pickle):
         assert each["gpu"].tolist() == [sender] * 3
 
 
+@pytest.mark.parametrize("map_location", [None, "cuda", "cuda:0", "cpu"])
+def test_checkpoint_of_rank_0_is_loaded_on_the_own_gpu(hvd, tmp_path, map_location):
+    hvd.save_on_primary(torch.full((3,), hvd.rank() + 1.0, device="cuda"), tmp_path / "model.pt")
+    loaded = hvd.load_from_primary(tmp_path / "model.pt", map_location)
+    assert loaded.device == (torch.device("cpu") if map_location == "cpu" else hvd.device())
+    assert loaded.tolist() == [1.0] * 3
+
+
 def test_sparse_buffer_is_broadcast_on_the_gpu(hvd):
     module = torch.nn.Module()
     indices = torch.arange(1 + hvd.rank())[None]

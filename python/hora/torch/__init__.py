@@ -6,6 +6,7 @@ ranks, and ``wrap_optimizer`` averages gradients while the backward pass is stil
     import hora.torch as hvd
 
     hvd.init()
+    hvd.set_seed(0)
     optimizer = hvd.wrap_optimizer(optimizer, model)
     loader = hvd.wrap_loader(loader, optimizer)
 
@@ -106,7 +107,8 @@ from hora.torch.operations.grouped import (
 from hora.torch.operations.handle import Handle, poll, synchronize
 from hora.torch.operations.sparse import sparse_allreduce_async
 from hora.torch.operations.symmetric_memory import symmetric_empty
-from hora.torch.primary import is_primary, print_rank0, save_on_primary
+from hora.torch.primary import is_primary, load_from_primary, print_rank0, save_on_primary
+from hora.torch.seeds import set_seed
 from hora.torch_patches.loader_shutdown import patch_loader_shutdown
 
 if TYPE_CHECKING:
@@ -229,6 +231,7 @@ __all__ = [
     "is_initialized",
     "is_primary",
     "join",
+    "load_from_primary",
     "local_rank",
     "local_size",
     "metric_average",
@@ -248,6 +251,7 @@ __all__ = [
     "scale_lr",
     "set_device",
     "set_log_level",
+    "set_seed",
     "shutdown",
     "size",
     "sparse_allreduce_async",

@@ -52,22 +52,6 @@ def test_metrics_in_a_process_set(hvd):
     hvd.remove_process_set(last)
 
 
-def test_only_rank_0_saves_and_a_failed_save_keeps_the_file(hvd, tmp_path_factory):
-    folder = hvd.broadcast_object(str(tmp_path_factory.mktemp("once")))
-    path = f"{folder}/model.pt"
-    assert hvd.save_on_primary({"rank": hvd.rank()}, path) == (hvd.rank() == 0)
-    hvd.barrier()
-    if hvd.rank() == 0:
-        with pytest.raises((AttributeError, pickle.PicklingError)):  # a local function
-            hvd.save_on_primary({"rank": lambda: 2}, path)
-    hvd.barrier()
-    assert torch.load(path) == {"rank": 0}
-    assert os.listdir(folder) == ["model.pt"]
-    mask = os.umask(0)
-    os.umask(mask)
-    assert stat.S_IMODE(os.stat(path).st_mode) == 0o666 & ~mask
-
-
 # --- With the same values on every rank ---
 
 

@@ -1,0 +1,151 @@
+"""Saving and loading on rank 0, and seeds. Each rank has its own folder, as on separate hosts."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import os
+import pickle
+import random
+import stat
+import warnings
+
+import numpy
+import pytest
+import torch
+from hora.errors import UsageError
+
+pytestmark = pytest.mark.once
+
+
+@pytest.fixture
+def folder(hvd, tmp_path):
+    (own := tmp_path / f"rank{hvd.rank()}").mkdir()
+    return own
+
+
+def test_only_rank_0_saves_and_a_failed_save_keeps_the_file(hvd, tmp_path_factory):
+    folder = hvd.broadcast_object(str(tmp_path_factory.mktemp("once")))
+    path = f"{folder}/model.pt"
+    assert hvd.save_on_primary({"rank": hvd.rank()}, path) == (hvd.rank() == 0)
+    hvd.barrier()
+    if hvd.rank() == 0:
+        with pytest.raises((AttributeError, pickle.PicklingError)):  # a local function
+            hvd.save_on_primary({"rank": lambda: 2}, path)
+    hvd.barrier()
+    assert torch.load(path) == {"rank": 0}
+    assert os.listdir(folder) == ["model.pt"]
+    mask = os.umask(0)
+    os.umask(mask)
+    assert stat.S_IMODE(os.stat(path).st_mode) == 0o666 & ~mask
+
+
+def test_save_takes_the_arguments_of_torch_save(hvd, folder):
+    names = ["f", "path", "legacy", "x" * 255]
+    hvd.save_on_primary(obj=1, f=folder / "f")
+    hvd.save_on_primary(obj=1, path=str(folder / "path"))
+    hvd.save_on_primary(1, folder / "legacy", pickle, 3, _use_new_zipfile_serialization=False)
+    hvd.save_on_primary(1, folder / names[3])
+    hvd.save_on_primary(1, buffer := io.BytesIO())
+    if hvd.rank() > 0:
+        assert (os.listdir(folder), buffer.getvalue()) == ([], b"")
+        return
+    assert [torch.load(folder / name, weights_only=False) for name in names] == [1] * 4
+    assert (folder / "legacy").read_bytes()[:2] == b"\x80\x03"
+    assert torch.load(io.BytesIO(buffer.getvalue())) == 1
+
+
+@pytest.mark.parametrize("files", [{}, {"f": "a", "path": "b"}])
+def test_save_needs_exactly_one_file(hvd, files):
+    with pytest.raises(TypeError, match="give the file exactly once"):
+        hvd.save_on_primary(1, **files)
+
+
+def test_open_file_is_written_on_rank_0_and_warns_on_other_ranks(hvd, folder):
+    with open(folder / "model.pt", "wb") as file, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        hvd.save_on_primary(7, file)
+    assert ["can erase" in str(each.message) for each in caught] == [True] * (hvd.rank() > 0)
+    assert hvd.load_from_primary(folder / "model.pt") == 7
+
+
+def test_save_writes_through_a_link_and_into_a_pipe(hvd, folder):
+    (folder / "link").symlink_to("target")
+    os.mkfifo(folder / "pipe")
+    with open(os.open(folder / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        if hvd.save_on_primary(1, folder / "link") & hvd.save_on_primary(2, folder / "pipe"):
+            assert torch.load(folder / "target") == 1
+            assert torch.load(io.BytesIO(reader.read())) == 2
+    assert (folder / "link").is_symlink() and (folder / "pipe").is_fifo()
+
+
+@pytest.mark.depends_on_size
+def test_every_rank_loads_what_was_saved_last(hvd, folder):
+    for epoch in range(3):
+        weights = torch.full((300_000,), epoch + hvd.rank())
+        hvd.save_on_primary({"weights": weights, "tied": weights[1:]}, folder / "best.pt")
+    saved = hvd.load_from_primary(folder / "best.pt", "cpu", mmap=True)
+    assert torch.equal(saved["weights"], torch.full((300_000,), 2))
+    assert saved["tied"].data_ptr() == saved["weights"][1:].data_ptr()
+    assert hvd.load_from_primary(f=folder / "best.pt", map_location="meta")["weights"].is_meta
+
+
+def test_weights_only_applies_on_every_rank(hvd, folder):
+    hvd.save_on_primary(options := argparse.Namespace(lr=0.1), folder / "options.pt")
+    with pytest.raises(pickle.UnpicklingError, match="Weights only load failed"):
+        hvd.load_from_primary(folder / "options.pt")
+    assert hvd.load_from_primary(folder / "options.pt", weights_only=False) == options
+
+
+def test_open_file_of_rank_0_yields_its_objects_in_turn(hvd):
+    file = io.BytesIO()
+    for value in (1, 2):
+        torch.save(value, file, _use_new_zipfile_serialization=False)
+    file.seek(0)
+    assert [hvd.load_from_primary(file if hvd.rank() == 0 else None) for _ in range(2)] == [1, 2]
+
+
+def test_safetensors_file_is_loaded_as_by_torch_load(hvd, folder):
+    path = folder / "model.safetensors"
+    pytest.importorskip("safetensors.torch").save_file({"rank": torch.tensor([hvd.rank()])}, path)
+    try:
+        torch.load(path)
+    except pickle.UnpicklingError:
+        pytest.skip("this PyTorch does not load safetensors files")
+    assert hvd.load_from_primary(path)["rank"].tolist() == [0]
+
+
+def test_every_rank_raises_the_error_of_rank_0(hvd, folder):
+    (folder / "empty").touch()
+    if hvd.rank() > 0:
+        torch.save(1, folder / "missing")
+    (closed := io.BytesIO()).close()
+    errors = {
+        folder / "missing": (FileNotFoundError, "rank0/missing"),
+        folder: (IsADirectoryError, "rank0"),
+        folder / "empty": (EOFError, None),
+        closed: (ValueError, "closed file"),
+        None: (AttributeError, "read"),
+    }
+    for file, (kind, text) in errors.items():
+        with pytest.raises(kind, match=text):
+            hvd.load_from_primary(file)
+
+
+def draw():
+    return random.random(), numpy.random.rand(), torch.rand(1).item()
+
+
+@pytest.mark.parametrize("seed", [0, numpy.int64(5), 2**32 - 1])
+def test_set_seed_gives_all_ranks_the_numbers_of_one_process(hvd, seed):
+    hvd.set_seed(seed)
+    drawn = hvd.allgather_object(draw())
+    for function in (random.seed, numpy.random.seed, torch.manual_seed):
+        function(int(seed))
+    assert drawn == [draw()] * hvd.size()
+
+
+@pytest.mark.parametrize("seed", [None, -1, 2**32, 1.5, "1"])
+def test_invalid_seed_is_rejected(hvd, seed):
+    with pytest.raises(UsageError, match="set_seed: the seed must be an integer from 0 to"):
+        hvd.set_seed(seed)
