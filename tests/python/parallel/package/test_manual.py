@@ -58,6 +58,11 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
         if "_reconfigure" in text:  # passes a store of its own
             store = dist.FileStore(hvd.broadcast_object(f"{tmp_path}/store", 0))
             env.names |= {"dist": dist, "store": store, "rank": hvd.rank(), "size": hvd.size()}
+        if text.startswith("import hora.torch as hvd\n"):  # a script, which must start by itself
+            hvd.shutdown()
+            if block in manual.ALL:  # a diff omits the imports that do not change
+                for name in ("torch", "numpy", "math", "os", "random", "DataLoader"):
+                    del env.names[name]
         block.run(env.names, text.replace("/data/", f"{tmp_path}/").replace("< 90", "< 2"))
         if text.strip() in ('dist.init_process_group("hora")', 'dist.init_process_group("gloo")'):
             env.names["model"] = DistributedDataParallel(env.names["model"])
