@@ -156,7 +156,9 @@ def mpirun_command(
     # With ":", mpirun starts several commands, and hora knows only one.
     obstacle = "':' is used" if ":" in (*given, *command) else ""
     if obstacle:
-        _reject_options(args, {"stdout_ranks": "--stdout-ranks"}, "':', which starts several programs")
+        _reject_options(
+            args, {"stdout_ranks": "--stdout-ranks"}, "':', which starts several programs"
+        )
     found = _with_hora_exec([*argv, *given], command, environment | defaults, args, obstacle)
     if defaults and found.warnings and not all(host.is_local for host in hosts):
         warnings.append(

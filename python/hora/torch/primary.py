@@ -70,8 +70,8 @@ def load_from_primary(f: FileLike | None, *args: Any, **kwargs: Any) -> Any:
 
     Collective. The function takes the arguments of ``torch.load``. Rank 0 broadcasts the bytes of
     ``f``, so the hosts need no shared file system, and all ranks get what ``save_on_primary`` has
-    saved last. The other ranks ignore their ``f``, which may be None. Each rank then loads the bytes
-    with its own further arguments. CUDA tensors arrive on each rank's own GPU, as they do in
+    saved last. The other ranks ignore their ``f``, which may be None. Each rank then loads the
+    bytes with its own further arguments. CUDA tensors arrive on each rank's own GPU, as they do in
     ``broadcast_object``. ``mmap`` has no effect.
 
     Raises:

@@ -32,5 +32,5 @@ def set_seed(seed: int) -> None:
             f"set_seed: the seed must be an integer from 0 to {_SEED_LIMIT - 1}, got {seed!r}"
         )
     random.seed(int(seed))
-    numpy.random.seed(int(seed))  # noqa: NPY002 - libraries draw from the global generator
+    numpy.random.seed(int(seed))
     torch.manual_seed(int(seed))

@@ -44,4 +44,9 @@ class StdoutRanks:
         """Returns an argv prefix that discards the stdout of the other tasks without hora."""
         tests = " || ".join(f"[ $(($1 >= {r.start} && $1 < {r.stop})) = 1 ]" for r in self.ranges)
         rank = _SRUN_RANK if is_srun else _MPI_RANK
-        return ["sh", "-c", f'shown() {{ {tests}; }}; shown {rank} || exec >/dev/null; exec "$@"', "sh"]
+        return [
+            "sh",
+            "-c",
+            f'shown() {{ {tests}; }}; shown {rank} || exec >/dev/null; exec "$@"',
+            "sh",
+        ]

@@ -156,8 +156,16 @@ def test_both_ways_of_starting_have_the_same_ranks(slurm, tmp_path, allocation):
     options = f"--slurm --no-prefix -x LR=0.1 --data-plane=auth {allocation.horarun}"
     ways = {"tasks": "", "agents": "--max-restarts=1 --spares=0"}
     lines = [f"export HORA_RENDEZVOUS_DIR={tmp_path}/jobs", "env >env"]
-    lines += [f"{shlex.join(HORARUN)} {options} {way} {report} >{name}" for name, way in ways.items()]
-    argv = ("sbatch", "--parsable", f"--chdir={tmp_path}", "--output=log", *allocation.sbatch.split())
+    lines += [
+        f"{shlex.join(HORARUN)} {options} {way} {report} >{name}" for name, way in ways.items()
+    ]
+    argv = (
+        "sbatch",
+        "--parsable",
+        f"--chdir={tmp_path}",
+        "--output=log",
+        *allocation.sbatch.split(),
+    )
     code, out, err = slurm.run(*argv, "--wrap", " && ".join(lines))
     assert code == 0, err
     assert slurm.wait_for_job(out.strip(), 120) == "COMPLETED", (tmp_path / "log").read_text()

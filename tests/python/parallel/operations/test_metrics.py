@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
-import pickle
-import stat
 
 import pytest
 import torch

@@ -142,7 +142,9 @@ class Slurm:
             + self._settings
         )
         # Slurm accepts any device file as a GPU.
-        (folder / "gres.conf").write_text("Name=gpu File=/dev/null,/dev/zero,/dev/full,/dev/random\n")
+        (folder / "gres.conf").write_text(
+            "Name=gpu File=/dev/null,/dev/zero,/dev/full,/dev/random\n"
+        )
         (folder / "state").mkdir()
 
     def _daemon(self, name: str, *argv: str) -> None:

@@ -1,4 +1,4 @@
-"""Allocations on the cluster of ``slurm.py``, and the ranks that ``horarun --slurm`` starts in them.
+"""Allocations on the cluster of ``slurm.py``, and the ranks that ``horarun --slurm`` starts.
 
 Each node has 16 CPUs and 4 GPUs. The numbers of ranks follow ``--ntasks`` and ``--ntasks-per-node``
 in srun(1). test_slurm.py checks the variables and the numbers against the real Slurm.
