@@ -104,7 +104,7 @@ def srun_command(
             "nodes may have other devices than this host"
         )
     if args.per_node:
-        options += per_node_options(int(args.per_node))
+        options += per_node_options(int(args.per_node), args.size)
         environment = without_task_counts(environment)
     if not args.no_prefix:
         options.append("--label")

@@ -10,7 +10,16 @@ from hora.errors import UsageError
 from hora.launch.cli import parse_command_line
 from support.launchers.slurm_allocations import ALLOCATIONS, each_allocation
 
-PROGRAMS = {"scontrol": "echo n1 n2", "squeue": "echo '7 n[1-2]'", "srun": "echo 8"}
+DETAILS = """JobId=7 NumNodes=2 JOB_GRES=gpu:4
+  Nodes=n1 CPU_IDs=0-2 Mem=0 GRES=gpu:a100:2(IDX:0,2),gpu:v100:1(IDX:3),nic:1(IDX:0)
+  Nodes=n2 CPU_IDs=0 Mem=0 GRES=gpu:1(IDX:0)
+JobId=8 NumNodes=2
+  Nodes=n[1-2] CPU_IDs=4 Mem=0 GRES=gpu:2(IDX:4-5)"""
+PROGRAMS = {
+    "scontrol": f"if [ $1 = --details ]; then echo '{DETAILS}'; else echo n1 n2; fi",
+    "squeue": "echo '7 n[1-2]'",
+    "srun": "echo 8",
+}
 
 
 @pytest.fixture
@@ -59,6 +68,11 @@ def test_elastic_limits_apply_if_the_allocation_requests_no_tasks(parse, options
 def test_srun_decides_the_effect_of_cpus_per_task(parse, monkeypatch):
     monkeypatch.setenv("SLURM_CPUS_PER_TASK", "4")
     assert tuple(parse(find("-N2 --exclusive"), "--max-restarts=1").layout.sizes) == (4, 4)
+
+
+def test_step_of_an_agent_requests_the_gpus_of_its_node(parse):
+    hosts = parse(find("-N2 --gpus=4"), "--max-restarts=1").cluster.hosts
+    assert [host.srun[-1] for host in hosts] == ["--gpus=3", "--gpus=1"]
 
 
 @pytest.mark.parametrize("option", ["-n 2", "-N1", "--ntasks-per-node=2"])

@@ -33,6 +33,8 @@ _GPU_REQUESTS = (
     "SLURM_CPUS_PER_GPU", "SLURM_MEM_PER_GPU", "SLURM_GPU_BIND", "SLURM_TRES_PER_TASK",
     "SLURM_TRES_BIND",
 )  # fmt: skip
+_NODE_DETAILS = re.compile(r" Nodes=(\S+) CPU_IDs=\S* Mem=\S* GRES=(\S*)")
+_GPU_COUNT = re.compile(r"(?:^|,)gpu(?::[^:(,]+)?:(\d+)")  # as in gpu:a100:2(IDX:0,2)
 _COUNT_OPTION = re.compile(r"-[nN]|--ntasks|--nodes")
 # By default, srun follows sbatch --export, and then drops the variables that horarun has set.
 _STEP_OPTIONS = ("--mpi=none", "--export=ALL")
@@ -77,13 +79,18 @@ def srun_with_options(options: Sequence[str], variables: Iterable[str]) -> list[
     return argv
 
 
-def per_node_options(ranks: int) -> list[str]:
+def per_node_options(ranks: int, size: int | None) -> list[str]:
     """Returns the options for ``ranks`` tasks on each node. srun needs ``without_task_counts``."""
     nodes = int(os.environ.get("SLURM_JOB_NUM_NODES") or 1)
     tasks = native.parse_slurm_counts(os.environ.get("SLURM_TASKS_PER_NODE", ""), nodes)
-    # srun would reject the step, or move tasks to the nodes that have more CPUs.
-    exceeds_allocation = ranks > min(tasks, default=ranks)
-    return [f"--ntasks-per-node={ranks}", *(["--overcommit"] if exceeds_allocation else [])]
+    if ranks <= min(tasks, default=ranks):
+        return [f"--ntasks-per-node={ranks}"]
+    if len(set(tasks)) == 1 or size not in (None, ranks * nodes):
+        return [f"--ntasks-per-node={ranks}", "--overcommit"]
+    # Every other distribution moves tasks to the nodes that have more CPUs.
+    names = [name for name in _query("scontrol", "show", "hostnames") for _ in range(ranks)]
+    placement = ["--distribution=arbitrary", f"--nodelist={','.join(names)}"]
+    return [f"--ntasks={len(names)}", "--overcommit", *placement]
 
 
 def without_task_counts(environ: Mapping[str, str]) -> dict[str, str]:
@@ -92,7 +99,7 @@ def without_task_counts(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def agent_step_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns srun's environment for an agent. A step that requests no GPUs gets its node's."""
+    """Returns srun's environment for an agent, whose step requests its node's GPUs itself."""
     return _without(environ, _GPU_REQUESTS)
 
 
@@ -121,12 +128,30 @@ def allocated_hosts(options: Sequence[str], size: int | None, wanted: int) -> tu
         usable = [count * (name in alive) for name, count in zip(names, cpus, strict=True)]
         total = max(size, len(alive)) if size else max(wanted, _default_tasks(len(alive), options))
         tasks = _distribute(total, usable)
-    step = (*one_task, "--overlap", *_STEP_OPTIONS)
-    return tuple(
-        Host(name, slots, srun=(*step, f"--nodelist={name}", f"-c{count}", *options))
-        for name, slots, count in zip(names, tasks, cpus, strict=True)
-        if name in alive
-    )
+    gpus = _gpus_by_node() if gpu_requests(os.environ) else {}
+    hosts = []
+    for name, slots, count in zip(names, tasks, cpus, strict=True):
+        step = [*one_task, "--overlap", *_STEP_OPTIONS, f"--nodelist={name}", f"-c{count}"]
+        step += [f"--gpus={gpus[name]}"] if gpus.get(name) else []
+        hosts.append(Host(name, slots, srun=(*step, *options)))
+    return tuple(host for host in hosts if host.name in alive)
+
+
+def _gpus_by_node() -> dict[str, int]:
+    """Returns the job's number of GPUs on each node.
+
+    A step that requests no GPUs inherits the request of the job, which may be a total for all
+    nodes or the number for one task.
+    """
+    details = _query("scontrol", "--details", "show", "job", os.environ["SLURM_JOB_ID"])
+    # For a job array, scontrol also lists the other jobs.
+    own = details[details.index(f"JobId={os.environ['SLURM_JOB_ID']}") + 1 :]
+    gpus: dict[str, int] = {}
+    for nodes, resources in _NODE_DETAILS.findall(" ".join(own).partition(" JobId=")[0]):
+        count = sum(map(int, _GPU_COUNT.findall(resources)))
+        names = _query("scontrol", "show", "hostnames", nodes) if "[" in nodes else nodes.split(",")
+        gpus |= dict.fromkeys(names, count)
+    return gpus
 
 
 def _validate_agent_options(options: Sequence[str]) -> None:

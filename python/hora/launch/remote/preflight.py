@@ -303,11 +303,13 @@ class Preflight:
         if self._ssh.python and not agent.host.is_local:
             command = with_interpreter(command, self._ssh.python)
         exported = {} if agent.host.is_local else self._exported
-        if agent.host.srun:  # srun has passed on all other variables
-            exported = gpu_requests(os.environ)
+        forwarded = self._forwarded
+        if agent.host.srun:
+            # srun has passed on the environment, and has set CUDA_VISIBLE_DEVICES for that node.
+            exported, forwarded = gpu_requests(os.environ), terminal_variables(self._spec.size)
         variables = messages.Variables(
             exported=exported,
-            forwarded=self._forwarded,
+            forwarded=forwarded,
             settings=self._settings_for(agent.host),
         )
         return messages.Check(

@@ -135,7 +135,7 @@ class Slurm:
             # With config_overrides, Slurm does not check the real number of CPUs.
             + "".join(
                 f"NodeName={node} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} CPUs=16 "
-                "RealMemory=1000 Gres=gpu:4\n"
+                "RealMemory=1000 Gres=gpu:sim:4\n"
                 for node, port in zip(("n1", "n2"), ports[2:], strict=True)
             )
             + "PartitionName=debug Nodes=n1,n2 Default=YES State=UP OverSubscribe=FORCE:8\n"
@@ -143,7 +143,7 @@ class Slurm:
         )
         # Slurm accepts any device file as a GPU.
         (folder / "gres.conf").write_text(
-            "Name=gpu File=/dev/null,/dev/zero,/dev/full,/dev/random\n"
+            "Name=gpu Type=sim File=/dev/null,/dev/zero,/dev/full,/dev/random\n"
         )
         (folder / "state").mkdir()
 

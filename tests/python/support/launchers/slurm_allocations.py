@@ -48,7 +48,7 @@ ALLOCATIONS = [
     Allocation("-N2 --ntasks-per-node=1 -c8", _FOR_TORCHRUN, "-np 4", (2, 2)),
     Allocation("-N2 --export=NONE", _nodes("1(x2)", "1(x2)", "EXPORT_ENV=NONE"), "", (1, 1)),
     Allocation("-N2 --gpus=4", _nodes("1(x2)", "1(x2)", "GPUS=4"), "", (1, 1), (3, 1)),
-    Allocation("-N2 --gpus=4 -n4", f"{_UNEVEN} GPUS=4", "", (3, 1), (3, 1)),
+    Allocation("-N2 --gpus=sim:4 -n4", f"{_UNEVEN} GPUS=sim:4", "", (3, 1), (3, 1)),
     Allocation("-N2 -n4 --gpus-per-task=1", f"{_UNEVEN} GPUS_PER_TASK=1", "", (3, 1), (3, 1)),
     Allocation("-N2 --gpus-per-node=2 --ntasks-per-gpu=1",
                _nodes("2(x2)", "2(x2)", "NTASKS=4 NTASKS_PER_GPU=1"), "", (2, 2), (2, 2)),
