@@ -18,12 +18,12 @@ def test_random_loops_equal_one_process(hvd):
 
 
 @pytest.mark.parametrize("loop", ["no_sync", "clipping", "weights", "scaler_step"])
-def test_steady_step_has_two_votes_and_runs_no_python_code_per_gradient(hvd, loop):
+def test_steady_step_has_one_vote_per_call_and_runs_no_python_code_per_gradient(hvd, loop):
     gc.collect()  # the optimizers of earlier tests would add work
     with torch.device("cuda"):
         small, large = (steady_steps.python_lines(loop, blocks) for blocks in (2, 4))
         assert dict(large - small) == {}
-        assert steady_steps.votes(loop) == 2
+        assert steady_steps.votes(loop) == (3 if loop == "scaler_step" else 2)
 
 
 @pytest.mark.depends_on_size
