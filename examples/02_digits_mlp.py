@@ -203,7 +203,7 @@ def load_mnist(directory: Path, base_url: str) -> Splits:
 
 
 def make_model(seed: int, pixels: int = 64) -> nn.Module:
-    torch.manual_seed(seed)
+    hvd.set_seed(seed)
     return nn.Sequential(
         nn.Linear(pixels, HIDDEN_SIZES[0]),
         nn.ReLU(),
@@ -254,10 +254,9 @@ def train_together(args: argparse.Namespace, data: Splits | None = None) -> Trai
         seconds = 0.0
         for epoch in range(1, args.epochs + 1):
             start = time.perf_counter()
-            averages = hvd.MetricAverager("loss")
-            for part_loss in report.track(train_epoch(model, optimizer, loader)):
-                averages.update(loss=part_loss, count=loader.part_size)
-            loss = averages.compute()["loss"]
+            part_losses = report.track(train_epoch(model, optimizer, loader))
+            # mean() turns the loss of this rank's part into that of the whole batch.
+            loss = statistics.fmean(loader.mean(each) for each in part_losses)
             elapsed = time.perf_counter() - start
             seconds += elapsed
             # gather() returns the results of the whole batch, with each sample exactly once.

@@ -30,7 +30,7 @@ def train(group: hvd.ProcessSet, algorithm: hvd.Strategy) -> float:
     digits = load_digits()
     pixels = torch.tensor(digits.data / 16).float()
     labels = torch.tensor(digits.target)
-    torch.manual_seed(1)
+    hvd.set_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     # LocalSGD averages parameters instead of gradients, so wrap_optimizer does not apply.
     optimizer = hvd.DistributedOptimizer(

@@ -29,7 +29,7 @@ def sent_megabytes() -> float:
 
 def train(pixels: torch.Tensor, labels: torch.Tensor, codec: hvd.Codec | None) -> float:
     """Trains a digit classifier and returns its test accuracy."""
-    torch.manual_seed(1)
+    hvd.set_seed(1)
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model, compression=codec or hvd.Compression.none)

@@ -36,7 +36,7 @@ def load_data() -> tuple[TensorDataset, TensorDataset]:
 
 def train(loader: DataLoader, test_set: TensorDataset) -> float:
     """Trains on all ranks and returns the test accuracy."""
-    torch.manual_seed(1)
+    hvd.set_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)

@@ -176,15 +176,15 @@ def train(model: nn.Module, training: TensorDataset, args: argparse.Namespace) -
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, args.lr, args.epochs * len(loader))
     model.train()
     for epoch in range(1, args.epochs + 1):
-        averages = hvd.MetricAverager("loss")
+        total = 0.0
         for tokens, labels in loader:
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(model(tokens), labels)
             loss.backward()
             optimizer.step()
             scheduler.step()
-            averages.update(loss=loss, count=loader.part_size)
-        hvd.print_rank0(f"epoch {epoch}: loss {averages.compute()['loss']:.3f}")
+            total += loader.mean(loss).item()
+        hvd.print_rank0(f"epoch {epoch}: loss {total / len(loader):.3f}")
 
 
 @torch.no_grad()

@@ -106,7 +106,7 @@ def main() -> None:
     text = torch.tensor([char_to_id[character] for character in corpus])
     text, test_text = text.split([len(text) * 9 // 10, len(text) - len(text) * 9 // 10])
 
-    torch.manual_seed(1)
+    hvd.set_seed(1)
     model = GPT(len(characters))
     train(model, text)
     loss = evaluate(model, test_text)

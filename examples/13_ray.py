@@ -26,7 +26,7 @@ def train(lr: float) -> float:
     digits = load_digits()
     pixels = torch.tensor(digits.data / 16).float()
     labels = torch.tensor(digits.target)
-    torch.manual_seed(1)
+    hvd.set_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)

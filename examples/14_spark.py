@@ -44,7 +44,7 @@ def read(folder: str) -> TensorDataset:
 def train(folder: str) -> float:
     """Runs on each rank. Trains a digit classifier and returns its test accuracy."""
     hvd.init()
-    torch.manual_seed(1)
+    hvd.set_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)

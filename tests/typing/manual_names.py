@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import Dataset
 
 Batch = list[torch.Tensor]
 
@@ -30,11 +30,8 @@ def make_batches() -> list[Batch]:
     raise NotImplementedError
 
 
-def make_stream() -> IterableDataset[Any]:
-    raise NotImplementedError
-
-
 dataset = make_dataset()
-stream = make_stream()
+whole_batches = make_batches()
+class_weights = torch.ones(3)
 path = "checkpoint.pt"
 most_steps = 10

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import re
 from types import SimpleNamespace
 
@@ -136,6 +137,12 @@ def weighs_samples(names):
     return names["optimizer"]._reducer.weight == (0 if batch is None else len(batch[0]))
 
 
+def has_whole_loss(names):
+    """Returns whether the printed loss is that of the last batch, which has only one sample."""
+    loss = names["hvd"].broadcast_object(names["loss"].item())
+    return len(names["labels"]) == 1 and names["mean_loss"].compute() == pytest.approx(loss)
+
+
 def is_same_on_all_ranks(names, value):
     return all(each == value for each in names["hvd"].allgather_object(value))
 
@@ -146,15 +153,16 @@ EXPECTATIONS = {
     "random_split": lambda names: is_same_on_all_ranks(names, names["val_set"].indices),
     "ReduceLROnPlateau": lambda names: is_same_on_all_ranks(names, names["val_loss"]),
     "set_weight(0 if": weighs_samples,
-    "count=": lambda names: (
-        names["hvd"].metric_average(names["averages"]._counts["loss"]) * names["hvd"].size()
-        == pytest.approx(len(names["val_set"]))
+    "val_loader.sum": lambda names: (
+        names["correct"] == (torch.tensor(names["predictions"]) == names["val_set"][:][1]).sum()
     ),
+    "in whole_batches": has_whole_loss,
+    '"loss.txt"': lambda names: os.path.exists("loss.txt") == names["hvd"].is_primary(),
     "val_loader.gather": lambda names: (
         names["predictions"] == names["model"](names["val_set"][:][0]).argmax(1).tolist()
     ),
-    'print_rank0("loss:"': lambda names: round(names["loss"].item(), 4) == 0.4743,
-    "total = ": lambda names: torch.equal(
+    "total / len(loader)": lambda names: round(names["total"] / len(names["loader"]), 4) == 0.6532,
+    "total = h": lambda names: torch.equal(
         names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)
     ),
     "use(handle": lambda names: names["used"][0].tolist() == [1.0] * 3,

@@ -15,7 +15,7 @@ import numpy
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, Subset, TensorDataset
 
 SAMPLES = 64
 INPUTS = 4
@@ -33,16 +33,6 @@ class Net(nn.Sequential):
             "head": nn.Linear(8, CLASSES),
         }
         super().__init__(OrderedDict(layers))
-
-
-class Stream(IterableDataset):
-    """Yields the samples of a dataset."""
-
-    def __init__(self, dataset: TensorDataset) -> None:
-        self._samples = list(dataset)
-
-    def __iter__(self) -> Any:
-        return iter(self._samples)
 
 
 class ExampleEnv:
@@ -66,7 +56,7 @@ class ExampleEnv:
         generator = torch.Generator().manual_seed(rank)
         batches = [torch.randn(4 + rank, INPUTS, generator=generator) for _ in range(3 + rank)]
         inputs = batches[0]
-        if "set_weight" in text or "count=" in text:  # len() of a loader's batch counts its fields
+        if "set_weight" in text:  # len() of a loader's batch counts its fields
             batches = [[each, torch.arange(len(each)) % CLASSES] for each in batches]
         labels = torch.arange(SAMPLES) % CLASSES
         samples = torch.randn(SAMPLES, INPUTS, generator=torch.Generator().manual_seed(0))
@@ -80,7 +70,8 @@ class ExampleEnv:
             "dataset": dataset, "labels": labels, "counts": torch.bincount(labels),
             "val_set": Subset(dataset, range(13)), "download_dataset": lambda: None,
             "make_dataset": lambda: dataset,
-            "loader": DataLoader(dataset, batch_size=16, shuffle=True), "stream": Stream(dataset),
+            "loader": DataLoader(dataset, batch_size=16, shuffle=True),
+            "class_weights": torch.arange(1.0, CLASSES + 1),
             "sampler": hvd.elastic.ElasticSampler(dataset),
             "batches": iter(batches) if "next(batches" in text else batches,
             "most_steps": 2 + hvd.size(), "batch": batches[0], "inputs": inputs,
@@ -89,8 +80,11 @@ class ExampleEnv:
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),
         }  # fmt: skip
-        if "load_state_dict(torch.load(" in text:  # continues an example that has saved the model
-            torch.save(model.state_dict(), self.names["path"])
+        if text.startswith("model.load_state_dict("):  # continues an example that saves the model
+            hvd.save_on_primary(model.state_dict(), self.names["path"])
+        if "whole_batches" in text:  # the last batch leaves rank 1 without a sample
+            self.names["whole_batches"] = DataLoader(dataset, SAMPLES - 1)
+            model.eval()  # BatchNorm cannot train on one sample
         # assumes a wrapped optimizer
         if "optimizer" in text and not re.search(_BUILDS_OPTIMIZER, text):
             self.names["optimizer"] = hvd.wrap_optimizer(self.names["optimizer"], model)

@@ -58,5 +58,8 @@ def check(command: str, output: str) -> None:
     found = [(int(rank), int(size)) for rank, size in re.findall(r"rank (\d+) of (\d+)", output)]
     requested = re.search(r" (?:-np|-n|--nproc-per-node) (\d+)", command)
     has_size = requested and not re.search("torchrun|--nnodes", command)
+    if "--stdout-ranks 0 " in command:
+        assert found == [(0, 2)], output
+        return
     size = int(requested[1]) if has_size else max(1, len(found))
     assert sorted(found) == [(rank, size) for rank in range(size)], output
