@@ -193,6 +193,22 @@ def test_rank_with_non_finite_statistics_takes_those_of_the_others(hvd, value, d
     assert_close(buffers_of(model), mean_of(before, [0, *weights[1:]]))
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_permanently_infinite_variance_does_not_stop_the_averaging(hvd, is_frozen, dtype):
+    model = make_model(nn.Sequential(nn.BatchNorm1d(3), nn.BatchNorm1d(3))).to(dtype)
+    model[1][0].train(not is_frozen).running_var[0] = torch.inf
+    optimizer = wrap(hvd, model)
+    loss_of(model, hvd.rank()).backward()
+    optimizer.step()
+    check_training(hvd, model, optimizer)
+    if hvd.rank() == 0:
+        model[1][1].running_var[0] = torch.nan
+    loss_of(model, hvd.rank()).backward()
+    optimizer.step()
+    assert model[1][1].running_var.isfinite().all()
+
+
 def test_overflow_in_the_forward_pass_of_one_rank_leaves_a_finite_model(hvd):
     model = nn.Sequential(nn.Linear(8, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
     optimizer = wrap(hvd, model)

@@ -148,7 +148,9 @@ class RunningStatistics:
 class _Pack:
     """The statistics on one device as one float64 vector, whose last element is the weight.
 
-    A rank contributes nothing if its weight is 0, or if any of its values is not finite.
+    A rank contributes nothing if its weight is 0, or if any of its values has ceased to be finite
+    since the last exchange. A value that stays infinite, as in a frozen float16 layer, thus stops
+    only the first exchange.
 
     Rounding the average to a narrower dtype restores a value that all ranks had. Only float64
     statistics need a second operation for that, which finds their minima and maxima.
@@ -159,6 +161,7 @@ class _Pack:
         size = sum(each.numel() for _, each in own)
         with torch.inference_mode(False):
             self._values = torch.ones(size + 1, dtype=torch.float64, device=device)
+            self._was_finite = torch.ones_like(self._values, dtype=torch.bool)
             # By dtype, so that one kernel copies them: the indices of the tensors, and their views.
             self._parts: list[tuple[list[int], list[torch.Tensor]]] = []
             self._counts: list[slice] = []
@@ -185,7 +188,7 @@ class _Pack:
         for own, views in parts:
             torch._foreach_copy_(views, own)
         # The mask stays on the device. Adding -0.0 changes no value, not even a zero.
-        is_ignored = ~values.sum().isfinite() | (weight == 0)
+        is_ignored = ~values.where(self._was_finite, 0.0).sum().isfinite() | (weight == 0)
         sums = (values * weight).masked_fill_(is_ignored, -0.0)
         handles = [_start_allreduce(name, sums, ReduceOp.SUM, process_set)]
         bounds = None
@@ -201,6 +204,7 @@ class _Pack:
             for counts in self._counts:
                 means[counts].add_(0.999)  # the copy truncates, so this rounds up
             torch.where(sums[-1] > 0, means, values, out=values)  # all ranks may be ignored
+            torch.lt(values.abs(), math.inf, out=self._was_finite)
             with torch.inference_mode():  # permits the write if a buffer was created in that mode
                 for own, views in parts:
                     torch._foreach_copy_(own, views)
