@@ -46,8 +46,11 @@ def save_on_primary(
     of ``torch.save`` are raised on rank 0 only. Read the file with ``load_from_primary``.
 
     The write to a path is atomic: a temporary file in the same directory is renamed, so a crash
-    leaves the previous checkpoint intact. Only rank 0 should open a file for this call. Another
-    rank that has opened one gets a warning, because it may have truncated what rank 0 has written.
+    leaves the previous checkpoint intact. Unlike ``torch.save``, it replaces a symbolic link, and
+    keeps the file to which the link has pointed.
+
+    Only rank 0 should open a file for this call. Another rank that has opened one gets a warning,
+    because it may have truncated what rank 0 has written.
     """
     target = path if f is None else f
     if target is None or (path is not None and f is not None):
@@ -55,11 +58,8 @@ def save_on_primary(
     if not is_primary():
         _warn_if_opened(target)
         return False
-    # A rename would replace a device or a pipe instead of writing to it.
-    if isinstance(target, str | os.PathLike) and (
-        os.path.isfile(target) or not os.path.exists(target)
-    ):
-        _save_atomically(obj, os.path.realpath(target), args, kwargs)
+    if isinstance(target, str | os.PathLike) and not _is_special_file(target):
+        _save_atomically(obj, os.path.abspath(target), args, kwargs)
     else:
         torch.save(obj, target, *args, **kwargs)
     return True
@@ -91,6 +91,11 @@ def load_from_primary(f: FileLike | None, *args: Any, **kwargs: Any) -> Any:
         # A file in PyTorch's legacy format may hold further objects.
         f.seek(content.tell() - content.getbuffer().nbytes, os.SEEK_CUR)
     return result
+
+
+def _is_special_file(path: str | os.PathLike[str]) -> bool:
+    """Returns whether ``path`` is, for example, a device or a pipe, which a rename would delete."""
+    return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
 
 
 def _save_atomically(obj: Any, path: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

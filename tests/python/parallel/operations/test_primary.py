@@ -69,14 +69,19 @@ def test_open_file_is_written_on_rank_0_and_warns_on_other_ranks(hvd, folder):
     assert hvd.load_from_primary(folder / "model.pt") == 7
 
 
-def test_save_writes_through_a_link_and_into_a_pipe(hvd, folder):
-    (folder / "link").symlink_to("target")
+def test_save_replaces_a_link_and_keeps_its_target(hvd, folder):
+    torch.save(1, folder / "epoch1.pt")
+    (folder / "latest.pt").symlink_to("epoch1.pt")
+    if hvd.save_on_primary(2, folder / "latest.pt"):
+        assert (torch.load(folder / "epoch1.pt"), torch.load(folder / "latest.pt")) == (1, 2)
+
+
+def test_save_writes_into_a_pipe(hvd, folder):
     os.mkfifo(folder / "pipe")
     with open(os.open(folder / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
-        if hvd.save_on_primary(1, folder / "link") & hvd.save_on_primary(2, folder / "pipe"):
-            assert torch.load(folder / "target") == 1
+        if hvd.save_on_primary(2, folder / "pipe"):
             assert torch.load(io.BytesIO(reader.read())) == 2
-    assert (folder / "link").is_symlink() and (folder / "pipe").is_fifo()
+    assert (folder / "pipe").is_fifo()
 
 
 @pytest.mark.depends_on_size
