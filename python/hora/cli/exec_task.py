@@ -1,9 +1,9 @@
 """``hora exec``: gives a task of srun or mpirun the variables of horarun's ranks.
 
-The tasks join a group to learn their hosts and to agree on MASTER_ADDR, MASTER_PORT and a key. Each
-task then leaves the group and replaces itself with the command, so the launcher receives the
-command's exit status, and the command receives the launcher's signals. For the exception, see
-``_continue_in_child``.
+The tasks join a group to learn their hosts and to agree on MASTER_ADDR, MASTER_PORT, a key and a
+hash seed. Each task then leaves the group and replaces itself with the command, so the launcher
+receives the command's exit status, and the command receives the launcher's signals. For the
+exception, see ``_continue_in_child``.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from hora.launch.output.stdout_ranks import StdoutRanks
 from hora.launch.output.terminal import STDOUT
 from hora.launch.ranks.environment import HostEnvironment, launcher_variables, nccl_variables
 from hora.launch.ranks.exported_variables import describe_conflicts, take_defaults
+from hora.launch.ranks.hash_seed import VARIABLE as HASH_SEED
 from hora.launch.ranks.hash_seed import hash_seed_setting
 from hora.membership.detect import detect
 from hora.membership.launchers.horarun import VARIABLE as HORARUN_SOCKET
@@ -98,8 +99,7 @@ def main(argv: Sequence[str]) -> int:
     environ = dict(os.environ) | ({REPLACE_GLOO: "1"} if args.replace_gloo else {})
     try:
         if HORARUN_SOCKET not in environ:  # horarun has set all variables
-            environ |= nccl_variables(environ) | hash_seed_setting(environ)
-            environ = _task_environment(environ, args.horovod)
+            environ = _task_environment(environ | nccl_variables(environ), args.horovod)
         if args.stdout_ranks:
             _select_stdout(args.stdout_ranks, environ)
     except (HoraError, OSError) as error:
@@ -148,8 +148,10 @@ def _task_environment(environ: Mapping[str, str], horovod: bool) -> dict[str, st
     name = os.uname().nodename
     if (single := _single_rank_of_host(environ)) is not None:
         host = HostEnvironment(HostLayout((1,) * single.size), single.rank, name, horovod=horovod)
-        return {**launcher_variables(host, single), **environ}
+        return {**launcher_variables(host, single), **environ, **hash_seed_setting(environ)}
     bootstrap, tasks = _gather_tasks()
+    # Open MPI passes the user's variables only to the tasks on its own host.
+    environ = {**environ, HASH_SEED: environ.get(HASH_SEED) or tasks[0]["hash_seed"]}
     topologies = [RankTopology(*task["topology"]) for task in tasks]
     own = topologies[bootstrap.rank]
     layout = HostLayout(tuple(each.local_size for each in topologies if each.local_rank == 0))
@@ -223,6 +225,7 @@ def _gather_tasks() -> tuple[Bootstrap, list[dict[str, Any]]]:
         record: dict[str, Any] = {"cpus": cpus, "topology": bootstrap.placement()}
         if bootstrap.rank == 0:
             record["port"] = _reserve_master_port(bootstrap)
+            record["hash_seed"] = hash_seed_setting(os.environ)[HASH_SEED]
         return bootstrap, allgather_serialized(
             record, lambda value: json.dumps(value).encode(), json.loads, None, global_process_set
         )

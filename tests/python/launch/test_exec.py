@@ -78,6 +78,7 @@ def test_tasks_have_the_hash_seed_0_unless_the_user_has_set_one(tasks):
         return [task.stdout for task in tasks(*wrapper, *EXEC, "printenv", "PYTHONHASHSEED")]
 
     assert seeds("") == ["0\n"] * 2
+    assert seeds("$(test $SLURM_PROCID = 0 && echo 7)") == ["7\n"] * 2
     assert seeds("$SLURM_PROCID") == ["0\n", "1\n"]
 
 
