@@ -75,8 +75,23 @@ def test_step_of_an_agent_requests_the_gpus_of_its_node(parse):
     assert [host.srun[-1] for host in hosts] == ["--gpus=3", "--gpus=1"]
 
 
-@pytest.mark.parametrize("option", ["-n 2", "-N1", "--ntasks-per-node=2"])
-def test_count_in_slurm_options_is_rejected_for_agents(parse, option):
+@pytest.mark.parametrize(
+    ("sbatch", "option", "ranks"),
+    [
+        ("-N2", "-N1 -n 1", (1, 1)),
+        ("-N2", "--ntasks-per-node=2", (1, 1)),
+        ("-N2 -n4", "--nodes=2", (3, 1)),
+        ("-N2 -n4", "--ntasks=1 --ntasks-per-core=1", (3, 1)),
+        ("-N2 --exclusive", "--ntasks-per-node 2", (2, 2)),
+    ],
+)
+def test_counts_in_slurm_options_that_leave_one_agent_are_accepted(parse, sbatch, option, ranks):
+    spec = parse(find(sbatch), "--max-restarts=1", "--slurm-options", option)
+    assert tuple(spec.layout.sizes) == ranks
+
+
+@pytest.mark.parametrize("option", ["-n 2", "-n2", "--ntasks=2"])
+def test_several_tasks_in_slurm_options_are_rejected_for_agents(parse, option):
     with pytest.raises(UsageError, match="Set the number of ranks with -np or --nproc-per-node"):
         parse(find("-N2"), "--max-restarts=1", "--slurm-options", option)
 

@@ -35,7 +35,6 @@ _GPU_REQUESTS = (
 )  # fmt: skip
 _NODE_DETAILS = re.compile(r" Nodes=(\S+) CPU_IDs=\S* Mem=\S* GRES=(\S*)")
 _GPU_COUNT = re.compile(r"(?:^|,)gpu(?::[^:(,]+)?:(\d+)")  # as in gpu:a100:2(IDX:0,2)
-_COUNT_OPTION = re.compile(r"-[nN]|--ntasks|--nodes")
 # By default, srun follows sbatch --export, and then drops the variables that horarun has set.
 _STEP_OPTIONS = ("--mpi=none", "--export=ALL")
 
@@ -70,9 +69,7 @@ def slurm_program(name: str) -> str:
 def srun_with_options(options: Sequence[str], variables: Iterable[str]) -> list[str]:
     """Returns srun and ``options``. The tasks get ``variables`` even if an option omits them."""
     argv = [slurm_program("srun"), *_STEP_OPTIONS, *options]
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--export", nargs="?", const="ALL", default="ALL")
-    exported = parser.parse_known_args(options)[0].export
+    exported = _option_value(options, "--export") or "ALL"
     if exported.upper().split(",")[0] != "ALL":
         listed = [] if exported.upper() == "NONE" else [exported]
         argv.append(f"--export={','.join([*listed, *variables])}")
@@ -160,11 +157,18 @@ def _validate_agent_options(options: Sequence[str]) -> None:
             "--slurm --min-np: horarun labels the output itself. Unset SLURM_LABELIO, and remove "
             "--label from --slurm-options"
         )
-    if counts := list(filter(_COUNT_OPTION.match, options)):
+    if (tasks := _option_value(options, "-n", "--ntasks")) not in ("", "1"):
         raise UsageError(
-            f"--slurm-options {counts[0]}: with --max-restarts or --min-np, srun starts one agent "
-            "on each node. Set the number of ranks with -np or --nproc-per-node"
+            f"--slurm-options --ntasks={tasks}: with --max-restarts or --min-np, srun starts one "
+            "agent on each node. Set the number of ranks with -np or --nproc-per-node"
         )
+
+
+def _option_value(options: Sequence[str], *names: str) -> str:
+    """Returns the last value of one of srun's options, or "" if it has none."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument(*names, dest="value", nargs="?")
+    return parser.parse_known_args(options)[0].value or ""
 
 
 def _requested_tasks(nodes: int) -> list[int]:
@@ -177,14 +181,16 @@ def _requested_tasks(nodes: int) -> list[int]:
 
 
 def _default_tasks(nodes: int, options: Sequence[str]) -> int:
-    """Returns the number of tasks that srun starts if nothing requests one. May run a job step."""
+    """Returns the number of tasks that srun starts if the job requests none. May run a step."""
+    if (per_node := _option_value(options, "--ntasks-per-node")).isdecimal():
+        return nodes * int(per_node)
     is_inherited = os.environ.keys() & {"SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK"}
     if not is_inherited and not any(each.startswith(("-c", "--cpus-per-t")) for each in options):
         return nodes
     # --cpus-per-task changes the default, and it depends on Slurm's release whether srun inherits
     # that option from the job.
     step = (f"--nodes={nodes}", "--overlap", *options, *_STEP_OPTIONS)
-    return int(_query("srun", *step, "printenv", "SLURM_STEP_NUM_TASKS")[0])
+    return max(nodes, int(_query("srun", *step, "printenv", "SLURM_STEP_NUM_TASKS")[0]))
 
 
 def _distribute(total: int, limits: Sequence[int]) -> list[int]:
