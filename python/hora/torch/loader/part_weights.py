@@ -93,14 +93,24 @@ def check_weighted(current: Pass) -> None:
 
 def _check_same_division(other: Pass | None, current: Pass) -> None:
     """Warns if one backward pass may use two batches that need different weights."""
-    if other is None or other.original is current.original or not other.is_running:
+    if not torch.is_grad_enabled():
         return
-    is_unused = other.counts_at_batch.total == counts.total and other.has_gradients
-    if is_unused and torch.is_grad_enabled() and other.division != current.division:
-        other.has_gradients = False  # check_weighted would name another remedy
+    is_different = False
+    if other is not None and other.original is not current.original and _awaits_backward(other):
+        current.zipped_check, other.zipped_check = other.prefetch_check, current.prefetch_check
+        if is_different := other.division != current.division:
+            other.has_gradients = False  # check_weighted would name another remedy
+    elif current.zipped_check is not None:
+        is_different = current.zipped_check.may_repeat_other_than(current.division)
+    if is_different:
         warn(
             "wrap_loader: the optimizer has got batches of two loaders that the ranks divide in "
             "different proportions, but it can weight only the last one. Use batch sizes that are "
             "equal, or multiples of the number of ranks, and pass drop_last=True",
             RuntimeWarning,
         )
+
+
+def _awaits_backward(other: Pass) -> bool:
+    """Returns whether the script may still train on the pass's latest batch."""
+    return other.is_running and other.has_gradients and other.counts_at_batch.total == counts.total

@@ -57,6 +57,7 @@ class Pass:
         counts_at_batch: The ``TrainingCounts`` at that time.
         has_gradients: Whether autograd was enabled at that time.
         prefetch_check: The check of the script's use of the batches.
+        zipped_check: That of another loader's pass whose batches share the backward passes.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class Pass:
         self._training_at_start = counts.total
         self._place = rank_in_set(process_set)
         self.prefetch_check = PrefetchCheck(*self._place)
+        self.zipped_check: PrefetchCheck | None = None
         self._has_started = False
         self._depth = 0
         self._loading: deque[Part] = deque()  # read from the stream, and not yet taken

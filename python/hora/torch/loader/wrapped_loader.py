@@ -67,8 +67,8 @@ def wrap_loader(
     - The parts differ in size, and a step lacks the rank weights because its optimizer is not an
       argument. Two zipped loaders that need different rank weights also cause a warning.
     - The parts differ in size, and the script may use a batch other than the latest one. That is
-      the case if it takes 2 to 17 batches before it uses one, as a prefetcher does, or if it uses
-      batches after the loader's end, as with ``list(loader)`` or ``itertools.cycle``.
+      the case with a prefetcher, ``list(loader)`` and ``itertools.cycle``. hora misses an endless
+      prefetcher or a ``cycle`` that keeps only copies of the batches, as on a GPU.
 
     Args:
         loader: A ``DataLoader`` over a map-style dataset, with any sampler or batch sampler. With
@@ -387,7 +387,7 @@ class _Iterator:
                 loader._on_batch(source)  # as on the ranks that have loaded their parts
             raise
         source.take()
-        source.prefetch_check.count_batch(source.division)
+        source.prefetch_check.count_batch(batch, source.division)
         loader._on_batch(source)
         return batch
 

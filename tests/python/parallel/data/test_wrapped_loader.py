@@ -445,14 +445,14 @@ def test_second_optimizer_without_the_weights_causes_a_warning(hvd, second):
     assert all("pass each as a further argument" in message for message in messages)
 
 
-def prefetched(batches):
-    """Yields each batch after it has taken the next."""
-    batches = iter(batches)
-    current = next(batches)
-    for following in batches:
-        yield current
-        current = following
-    yield current
+def prefetched(batches, depth=1):
+    """Yields each batch after it has taken ``depth`` further ones."""
+    queue = []
+    for batch in batches:
+        queue.append(batch)
+        if len(queue) > depth:
+            yield queue.pop(0)
+    yield from queue
 
 
 def two_epochs(loader):
@@ -464,7 +464,9 @@ def two_epochs(loader):
 READERS = {
     "prefetcher": prefetched,
     "endless prefetcher": lambda loader: prefetched(two_epochs(loader)),
+    "copying prefetcher": lambda loader: prefetched(map(torch.clone, loader)),
     "list": list,
+    "list of copies": lambda loader: list(map(torch.clone, loader)),
     "cycle": lambda loader: itertools.islice(itertools.cycle(loader), 2 * len(loader)),
 }
 USES = {
@@ -525,11 +527,64 @@ def test_loops_that_use_the_latest_batch_cause_no_warning(hvd, use):
     def with_gaps(loader):
         return (batch for index, batch in enumerate(loader) if index % 3 == 0)
 
-    def resumed_by_skipping(loader):
-        return itertools.islice(loader, 19, None)
+    def skipping(count):
+        return lambda loader: itertools.islice(loader, count, None)
 
-    for reader in after_statistics, with_gaps, resumed_by_skipping:
+    for reader in after_statistics, with_gaps, skipping(1), skipping(5), skipping(21):
         assert not warnings_of_use(hvd, reader, USES[use], [hvd.size()] * 21 + [1])
+
+
+@pytest.mark.ranks(2)
+def test_deep_endless_prefetcher_causes_a_warning(hvd):
+    def reader(loader):
+        return itertools.islice(prefetched(two_epochs(loader), 20), 3)
+
+    assert len(warnings_of_use(hvd, reader, USES["step"], [hvd.size()] * 21 + [1])) == 1
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    "collate",
+    [
+        torch.tensor,
+        numpy.array,
+        lambda keys: (["name"] * len(keys), torch.tensor(keys)),
+        lambda keys: {"inputs": [torch.tensor(keys)]},
+    ],
+    ids=["tensor", "array", "tuple", "dict"],
+)
+def test_training_after_the_loop_causes_a_warning_only_if_the_batches_are_kept(hvd, collate):
+    trainer = Trainer(hvd)
+    loader = DataLoader(range(2 * hvd.size() + 1), hvd.size(), collate_fn=collate)
+    loader = hvd.wrap_loader(loader, trainer.optimizer)
+    with warnings_of_all_ranks(hvd) as messages:
+        for _ in loader:
+            trainer.step()
+        trainer.step()
+        with torch.no_grad():
+            for _ in loader:
+                trainer.model(torch.ones(1))
+        trainer.step()
+    assert not messages
+    with warnings_of_all_ranks(hvd) as messages:
+        for _ in itertools.islice(itertools.cycle(loader), 4):
+            trainer.step()
+    assert len(messages) == 1
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("has_short_batch", [False, True])
+def test_cycle_in_a_zip_causes_a_warning_if_the_weights_differ(hvd, has_short_batch):
+    trainer, size = Trainer(hvd), hvd.size()
+    short, long = (
+        hvd.wrap_loader(DataLoader(range(length), size), trainer.optimizer)
+        for length in (2 * size, 4 * size + has_short_batch)
+    )
+    with warnings_of_all_ranks(hvd) as messages:
+        for _ in zip(itertools.cycle(short), long):
+            trainer.step()
+    assert bool(messages) == has_short_batch
+    assert all("different proportions" in message for message in messages)
 
 
 @pytest.mark.ranks(2)
