@@ -18,9 +18,10 @@ struct DeviceStream {
   void* native = nullptr;  // null: the device's default stream
   friend bool operator==(const DeviceStream&, const DeviceStream&) = default;
 };
+// Events cannot be compared, because a pool gives a released event to another operation. Compare
+// their leases (EventPool::Lease), which prevent that reuse.
 struct DeviceEvent {
   void* native = nullptr;  // null: none
-  friend bool operator==(const DeviceEvent&, const DeviceEvent&) = default;
 };
 
 // Mirrors cudaStreamCaptureMode. An unsafe call, such as an allocation or an event query, fails

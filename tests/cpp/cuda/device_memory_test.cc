@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include <concepts>
 #include <memory>
 #include <set>
 #include <thread>
@@ -40,6 +41,10 @@ TEST_F(DeviceMemoryTest, StreamOnUnknownDeviceFails) {
   EXPECT_EQ(stream.error().code(), StatusCode::kInvalidArgument);
 }
 
+// Because events are reused, only a lease identifies the operation that has recorded one.
+static_assert(!std::equality_comparable<DeviceEvent>);
+static_assert(std::equality_comparable<EventPool::Lease>);
+
 TEST_F(DeviceMemoryTest, EventsAreReused) {
   const auto pool = std::make_shared<EventPool>(device_, 1);
   DeviceEvent first;
@@ -50,7 +55,7 @@ TEST_F(DeviceMemoryTest, EventsAreReused) {
     const EventPool::Lease copy = *lease;
     const Result<EventPool::Lease> other = pool->Take();
     ASSERT_TRUE(other);
-    EXPECT_NE(**other, first);
+    EXPECT_NE((*other)->native, first.native);
   }
   std::set<void*> again;
   const Result<EventPool::Lease> a = pool->Take(), b = pool->Take(), c = pool->Take();
@@ -86,7 +91,7 @@ TEST_F(DeviceMemoryTest, EventPoolIsThreadSafe) {
     threads.emplace_back([&] {
       for (int i = 0; i < 200; ++i) {
         const Result<EventPool::Lease> one = pool->Take(), two = pool->Take();
-        EXPECT_TRUE(one && two && **one != **two);
+        EXPECT_TRUE(one && two && (*one)->native != (*two)->native);
       }
     });
   }
