@@ -106,6 +106,14 @@ def test_a_rank_has_one_gpu(hvd):
         _core.choose_device(99)
 
 
+def test_operand_on_cuda_0_is_rejected_with_both_fixes(hvd, simulator):
+    if hvd.device().index != 0:
+        operand = torch.empty(4, device="cuda:0")
+        with pytest.raises(UsageError, match=r'"cuda" instead of "cuda:0".*--gpus-per-rank 1'):
+            hvd.allreduce_(operand, name="cuda:0")
+        simulator.take_violations()  # the test itself has used another rank's GPU
+
+
 def test_operands_are_released_after_wait(hvd):
     operand = ones()
     dropped = weakref.ref(operand)

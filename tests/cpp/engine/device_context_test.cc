@@ -32,10 +32,10 @@ TEST(DeviceContext, KeepsTheFirstSelectedGpu) {
 
   const Status other = device.Select(0);
   EXPECT_EQ(other.code(), StatusCode::kInvalidArgument);
-  EXPECT_EQ(
-      other.message(),
-      "rank 3 already uses cuda:1 and cannot also use cuda:0. A rank has one GPU; select it with "
-      "hvd.set_device() before the first operation");
+  EXPECT_EQ(other.message(),
+            "rank 3 already uses cuda:1 and cannot also use cuda:0. A rank has one GPU; write "
+            "\"cuda\" instead of \"cuda:0\" after hvd.set_device(), or pass --gpus-per-rank 1 to "
+            "horarun");
   EXPECT_EQ(device.index(), 1);
 }
 

@@ -26,7 +26,7 @@ Result<GpuBackendSelection> Select(const std::vector<GpuCapabilities>& all_caps,
 std::string SharedGpuText(const std::string& ranks) {
   return ranks +
          " share a GPU. To give each rank its own GPU, call hvd.set_device() before the script "
-         "uses CUDA, and start at most one rank per GPU";
+         "uses CUDA, write \"cuda\" instead of \"cuda:0\", and start at most one rank per GPU";
 }
 
 void ExpectStaged(const Result<GpuBackendSelection>& selection,

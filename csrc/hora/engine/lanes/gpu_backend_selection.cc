@@ -75,7 +75,7 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
     if (ranks.count() == 1) continue;
     return fmt::format(
         "{} share a GPU. To give each rank its own GPU, call hvd.set_device() before the script "
-        "uses CUDA, and start at most one rank per GPU",
+        "uses CUDA, write \"cuda\" instead of \"cuda:0\", and start at most one rank per GPU",
         RanksText(ranks, global_ranks));
   }
   for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {

@@ -44,11 +44,13 @@ Status DeviceContext::SelectLocked(int index) {
                  rank_, index, count == 1 ? "cuda:0" : fmt::format("cuda:0 to cuda:{}", count - 1));
   }
   if (index_) {
-    return Error(
-        StatusCode::kInvalidArgument,
-        "rank {} already uses cuda:{} and cannot also use cuda:{}. A rank has one GPU; select "
-        "it with hvd.set_device() before the first operation",
-        rank_, *index_, index);
+    // A script for one process usually names its GPU "cuda:0".
+    const char* fix = index == 0 ? "write \"cuda\" instead of \"cuda:0\" after hvd.set_device(), "
+                                   "or pass --gpus-per-rank 1 to horarun"
+                                 : "select it with hvd.set_device() before the first operation";
+    return Error(StatusCode::kInvalidArgument,
+                 "rank {} already uses cuda:{} and cannot also use cuda:{}. A rank has one GPU; {}",
+                 rank_, *index_, index, fix);
   }
   events_ = std::make_shared<EventPool>(runtime_, index);
   index_ = index;
