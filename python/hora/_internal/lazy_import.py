@@ -34,6 +34,6 @@ def lazy_getattr(
 def _hint(package: object, name: str) -> str:
     from difflib import get_close_matches
 
-    by_folded_name = {known.lower(): known for known in getattr(package, "__all__", ())}
+    by_folded_name = {known.lower(): known for known in vars(package).get("__all__", ())}
     close = get_close_matches(name.lower(), by_folded_name, n=1, cutoff=0.7)
     return f"; did you mean '{by_folded_name[close[0]]}'?" if close else ""
