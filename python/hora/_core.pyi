@@ -925,6 +925,8 @@ class GradientCollector:
         on_gradient: Callable[[int], None] | None,
         on_every_pass: Callable[[int], None] | None,
     ) -> None: ...
+    @property
+    def lock(self) -> AbstractContextManager[bool]: ...  # reentrant; each hook holds it
     def open_pass(self, may_send: bool) -> None: ...
     def close_pass(self) -> list[int]: ...  # returns the gradients that the pass has accumulated
     def set_parameter(self, index: int, parameter: Any) -> None: ...  # replaces or appends it

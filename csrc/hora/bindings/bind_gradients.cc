@@ -103,6 +103,7 @@ void BindCollector(py::module_& module) {
   };
   py::class_<GradientCollector, std::shared_ptr<GradientCollector>>(module, "GradientCollector")
       .def(py::init(make), py::arg("records"), py::arg("sender"))
+      .def_property_readonly("lock", &GradientCollector::lock)
       .def("configure", configure, py::arg("passes"), py::arg("counts_passes"),
            py::arg("on_gradient"), py::arg("on_every_pass"))
       .def("open_pass", &GradientCollector::OpenPass, py::arg("may_send"))

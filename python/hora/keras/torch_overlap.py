@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -45,11 +46,14 @@ class BackwardHooks:
         weakref.finalize(self, lambda: [each.remove() for each in handles]).atexit = False
         mark: Any = unserializable_hook  # torch.save would warn about the hook
         arrived: list[dict[int, Any]] = [{} for _ in allreduce.buckets]
+        lock = threading.Lock()  # autograd runs the hooks of CPU and GPU weights on two threads
 
         def collect(number: int, index: int, gradient: Any) -> None:
             bucket = allreduce.buckets[number]
             gradients = arrived[number]
-            if gradient is not None and not gradient.is_sparse:
+            if gradient is None or gradient.is_sparse:
+                return
+            with lock:
                 gradients[index] = gradient.detach()
                 if len(gradients) == len(bucket):
                     allreduce.start(number, [encode(gradients.pop(each)) for each in bucket])

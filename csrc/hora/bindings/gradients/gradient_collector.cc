@@ -5,17 +5,42 @@
 
 #include "hora/bindings/gradients/gradient_access.h"
 #include "hora/bindings/ops/submit.h"
+#include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 
 namespace hora::bindings {
+namespace {
 
 namespace py = pybind11;
+
+// Holds a threading.RLock for its scope. A thread that waits for the lock releases the GIL.
+class PythonLockGuard {
+ public:
+  explicit PythonLockGuard(py::handle lock) : lock_(lock) {
+    static PyObject* const kAcquire = PyUnicode_InternFromString("acquire");
+    StealOrRaise(PyObject_CallMethodNoArgs(lock_.ptr(), kAcquire));
+  }
+  ~PythonLockGuard() {
+    static PyObject* const kRelease = PyUnicode_InternFromString("release");
+    Py_XDECREF(PyObject_CallMethodNoArgs(lock_.ptr(), kRelease));  // cannot fail for the owner
+  }
+  PythonLockGuard(const PythonLockGuard&) = delete;
+  PythonLockGuard& operator=(const PythonLockGuard&) = delete;
+
+ private:
+  const py::handle lock_;
+};
+
+}  // namespace
 
 GradientCollector::GradientCollector(std::shared_ptr<GradientRecords> records,
                                      std::shared_ptr<GradientSender> sender,
                                      CollectorCallbacks callbacks)
-    : records_(std::move(records)), sender_(std::move(sender)), callbacks_(std::move(callbacks)) {}
+    : records_(std::move(records)),
+      sender_(std::move(sender)),
+      callbacks_(std::move(callbacks)),
+      lock_(py::module_::import("threading").attr("RLock")()) {}
 
 void GradientCollector::SetParameter(std::size_t index, py::object parameter) {
   records_->SetParameter(index, std::move(parameter));
@@ -48,6 +73,7 @@ std::vector<std::size_t> GradientCollector::ClosePass() {
 }
 
 void GradientCollector::OnGradient(std::size_t index) {
+  const PythonLockGuard guard(lock_);
   if (callbacks_.on_unknown_pass.is_none()) {
     Count(index, settings_.counts_passes, /*may_begin_pass=*/true);
     return;
@@ -96,6 +122,7 @@ void GradientCollector::Count(std::size_t index, bool counts_pass, bool may_begi
 }
 
 void GradientCollector::Reset() {
+  const PythonLockGuard guard(lock_);  // after an error, backward() may return before a hook does
   for (Slot& slot : slots_) slot.passes = 0;
   if (!ready_order_.empty()) last_ready_ = ready_order_.size();
   ready_order_.clear();

@@ -41,12 +41,19 @@ struct CollectorSettings {
 //
 // An owner that counts whole passes brackets each with OpenPass and ClosePass. Only the first hook
 // of a parameter in a pass then has an effect. All methods require the GIL.
+//
+// Autograd runs the hooks of CPU and GPU parameters on two threads, and PyTorch's functions release
+// the GIL. OnGradient therefore holds `lock`, also during its callbacks. Each collector has its own
+// lock, because a callback may wait for another rank, which may be in another optimizer's hook.
 class GradientCollector {
  public:
   GradientCollector(std::shared_ptr<GradientRecords> records,
                     std::shared_ptr<GradientSender> sender, CollectorCallbacks callbacks);
   GradientCollector(const GradientCollector&) = delete;
   GradientCollector& operator=(const GradientCollector&) = delete;
+
+  // A threading.RLock. Other code that uses the optimizer's state during a pass must hold it.
+  const pybind11::object& lock() const { return lock_; }
 
   void Configure(CollectorSettings settings) { settings_ = std::move(settings); }
   // Replaces or appends a parameter, which then has no view and no backward pass.
@@ -80,6 +87,7 @@ class GradientCollector {
   const std::shared_ptr<GradientRecords> records_;
   const std::shared_ptr<GradientSender> sender_;
   const CollectorCallbacks callbacks_;
+  const pybind11::object lock_;
   CollectorSettings settings_;
   std::deque<Slot> slots_;        // a callback may append while a method holds a reference
   std::size_t viewed_bytes_ = 0;  // total size of all views

@@ -84,7 +84,7 @@ bool GradientSender::SendFromHook(std::size_t index) {
   Bucket& bucket = buckets_[*slot.bucket];
   if (!IsComplete(bucket)) return true;
   if (!has_set || slot.overlap != Overlap::kInPlace) return false;
-  JoinHookStreams(slot.overlap);
+  JoinHookStreams();
   return Submit(bucket.key, bucket.members, slot.overlap);
 }
 
@@ -105,7 +105,7 @@ bool GradientSender::SendRemaining() {
 }
 
 py::list GradientSender::Take(const Indices& indices, Overlap overlap) {
-  if (overlap != Overlap::kCopy) JoinHookStreams(overlap);
+  if (overlap != Overlap::kCopy) JoinHookStreams();
   std::vector<Flight> flights = Prepare(indices, overlap);
   py::list operands;
   for (std::size_t i = 0; i < indices.size(); ++i) {
@@ -379,11 +379,9 @@ void GradientSender::Multiply(std::vector<Flight>& flights) const {
   }
 }
 
-void GradientSender::JoinHookStreams(Overlap overlap) {
-  // Only in a hook is the current stream known to be one of the recorded streams.
-  const bool may_differ =
-      overlap == Overlap::kNone ? !hook_streams_.empty() : hook_streams_.has_several();
-  if (may_differ && FindSet()) {
+void GradientSender::JoinHookStreams() {
+  // The current stream need not be a recorded one: a CPU parameter's hook may be the caller.
+  if (!hook_streams_.empty() && FindSet()) {
     hook_streams_.Join(EngineOf(options_.process_set)->device());
   }
 }

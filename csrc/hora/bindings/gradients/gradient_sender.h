@@ -136,7 +136,7 @@ class GradientSender {
   bool Submit(const std::string& key, std::span<const std::size_t> indices, Overlap overlap);
   std::vector<Flight> Prepare(std::span<const std::size_t> indices, Overlap overlap);
   void Multiply(std::vector<Flight>& flights) const;
-  void JoinHookStreams(Overlap overlap);
+  void JoinHookStreams();
   static void Wait(Slot& slot, EventPool::Lease& followed);
   static void EndFlight(Slot& slot, State state);
 

@@ -21,7 +21,6 @@ class HookStreams {
   // submission that follows reports.
   void Join(DeviceContext& device) const;
   bool empty() const { return streams_.empty(); }
-  bool has_several() const { return streams_.size() > 1; }
   void Clear() { streams_.clear(); }
 
  private:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import statistics
+import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -22,6 +23,8 @@ from hora.torch_patches.dynamo import never_compile
 
 _OUTLIER_FACTOR = 4.0
 _HISTORY_LENGTH = 9
+
+_hook_lock = threading.RLock()  # autograd runs the hooks of CPU and GPU parameters on two threads
 
 
 class ResidualGuard:
@@ -107,7 +110,10 @@ def guard_for(compression: object, parameters: Iterable[torch.Tensor]) -> Residu
 def before_accumulation(
     owner: Any, parameters: Iterable[torch.Tensor], call: Callable[[Any, torch.Tensor], None]
 ) -> None:
-    """Calls ``call(owner, parameter)`` before each update of a ``grad``, while ``owner`` lives."""
+    """Calls ``call(owner, parameter)`` before each update of a ``grad``, while ``owner`` lives.
+
+    The calls of all owners run one at a time, so they must not wait for other ranks.
+    """
 
     def hook_for(parameter: weakref.ref[torch.Tensor]) -> Any:
         return mark(lambda _: _call(reference, call, parameter()))
@@ -121,7 +127,8 @@ def before_accumulation(
 @never_compile
 def _call(owner: weakref.ref[Any], call: Callable[..., None], parameter: Any) -> None:
     if (alive := owner()) is not None:
-        call(alive, parameter)
+        with _hook_lock:
+            call(alive, parameter)
 
 
 def _remove_with(owner: Any, handles: list[Any]) -> None:

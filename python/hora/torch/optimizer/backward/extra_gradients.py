@@ -38,6 +38,8 @@ class ExtraGradients:
 
     def protect_in_flight(self, reducer: GradientReducer) -> None:
         """Keeps autograd from writing to a gradient in flight, until ``end_pass``."""
+        if self._hooks:
+            return
         for index, parameter in enumerate(reducer.parameters):
             if parameter.requires_grad and not is_lazy(parameter):
                 hook = partial(self._before_accumulation, reducer, index, parameter)
@@ -85,9 +87,10 @@ class ExtraGradients:
     def _before_accumulation(
         self, reducer: GradientReducer, index: int, parameter: torch.Tensor, _: torch.Tensor
     ) -> None:
-        if reducer.is_sent(index) and parameter not in self._in_flight:
-            self._in_flight[parameter] = parameter.grad
-            parameter.grad = None
+        with reducer.hook_lock:
+            if reducer.is_sent(index) and parameter not in self._in_flight:
+                self._in_flight[parameter] = parameter.grad
+                parameter.grad = None
 
 
 def average_gradients(

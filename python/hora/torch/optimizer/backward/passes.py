@@ -68,7 +68,7 @@ def _run_backward(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     try:
         result = engine(*args, **kwargs)
     except Exception as error:
-        _end_after_error(call.reached, error)
+        _end_after_error(candidates, call.reached, error)
         for each in candidates:  # a new copy could exceed the memory
             each.empty.drop_copies()
         _record_empty_passes(candidates, call.reached, ())
@@ -161,10 +161,11 @@ class BackwardPasses:
         torch.autograd.Variable._execution_engine.queue_callback(lambda: _end([self]))
 
     def on_nested_pass(self) -> None:
-        """Prepares for gradients that accumulate a second time."""
-        if self._reduces:
-            self.reducer.stop_holding()  # the rounding must not depend on a gradient's size
-            self.extra.protect_in_flight(self.reducer)
+        """Prepares for gradients that accumulate a second time. Each nested pass calls this."""
+        with self.reducer.hook_lock:
+            if self._reduces:
+                self.reducer.stop_holding()  # the rounding must not depend on a gradient's size
+                self.extra.protect_in_flight(self.reducer)
 
     def after_pass(self) -> bool:
         """Counts the pass, and returns whether it needs a reduction. Does not communicate."""
@@ -273,17 +274,26 @@ def _of_thread(thread: int) -> list[BackwardPasses]:
 
 def _begin_nested(candidates: list[_Call]) -> None:
     for outer in candidates:
-        if not outer.has_nested:
-            outer.has_nested = True
-            for each in outer.reached:
-                each.on_nested_pass()
+        outer.has_nested = True
+        for each in outer.reached:
+            each.on_nested_pass()
 
 
 def _end(reached: list[BackwardPasses]) -> None:
     rounds.reduce_after_pass([each for each in reached if each.after_pass()])
 
 
-def _end_after_error(reached: list[BackwardPasses], error: Exception) -> None:
+def _wait_for_gpu_hooks(candidates: list[BackwardPasses]) -> None:
+    """Waits for autograd's GPU threads: the engine raises a CPU node's error without doing so."""
+    for device in {p.device for each in candidates for p in each.reducer.parameters if p.is_cuda}:
+        with suppress(RuntimeError):  # the device has failed
+            leaf = torch.empty(0, device=device, requires_grad=True)
+            torch.autograd.grad(leaf, leaf, leaf.detach())  # a thread runs one node at a time
+
+
+def _end_after_error(
+    candidates: list[BackwardPasses], reached: list[BackwardPasses], error: Exception
+) -> None:
     """Reduces what a failed pass has computed, because the script may catch the exception."""
     # The other ranks may be waiting inside the pass, for example in SyncBatchNorm.
     text = "".join(traceback.format_exception(error))
@@ -294,6 +304,7 @@ def _end_after_error(reached: list[BackwardPasses], error: Exception) -> None:
         for each in list(_threads):
             each.reducer.shortage.has_failed_pass = True
     try:
+        _wait_for_gpu_hooks(candidates)
         with suppress(HoraError, torch.cuda.OutOfMemoryError):  # the script gets the first error
             _end(reached)
     finally:

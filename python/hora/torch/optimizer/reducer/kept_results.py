@@ -88,7 +88,7 @@ class KeptResults:
         settings = self._parameters.settings
         if not settings.has_views and settings.on_gradient is None:  # these replace gradients
             self._parameters.records.watch(list(self._recorded.kept))
-        self._watch_passes(self.are_accumulated)
+        self._watch_passes(self.are_accumulated and not self._has_two_threads())
 
     def find(self) -> Results:
         """Returns what the script has done with the results. May read all gradients."""
@@ -102,6 +102,10 @@ class KeptResults:
         kept, discarded = self._inspect(None)
         # It makes no difference whether a rank keeps zeros.
         return Results(kept - find_cleared({i: self._gradient(i) for i in kept}), discarded)
+
+    def _has_two_threads(self) -> bool:
+        """Returns whether autograd may add to one further gradient while a hook is running."""
+        return len(set(map(_is_on_cpu, self._parameters.states))) > 1
 
     def _watch_passes(self, is_enabled: bool) -> None:
         settings = self._parameters.settings
@@ -134,8 +138,8 @@ class KeptResults:
 
     def _inspect(self, accumulated: int | None) -> Results:
         """Compares the gradients with the results. A pass has added to ``accumulated``."""
+        present = self._parameters.records.present()  # first, so that a new gradient is a change
         changes = dict(self._parameters.records.changes(accumulated))
-        present = self._parameters.records.present()
         kept = set(present) - changes.keys()
         discarded = set(compress(changes, changes.values()))
         changed = (changes.keys() - discarded).intersection(present)
@@ -143,9 +147,10 @@ class KeptResults:
         if len(present) == 1:  # no other gradient shows whether it was zeroed or clipped
             discarded |= changed - modified.keys()
         cleared = find_cleared(modified)
-        return Results(
-            frozenset(kept | (modified.keys() - cleared)), frozenset(discarded | cleared)
-        )
+        nonzero = modified.keys() - cleared
+        if accumulated is not None and len(nonzero) == 1 and self._has_two_threads():
+            nonzero = set()
+        return Results(frozenset(kept | nonzero), frozenset(discarded | cleared))
 
     def _gradient(self, index: int) -> torch.Tensor:
         gradient = self._parameters.states[index].parameter.grad

@@ -79,9 +79,9 @@ class GradientReducer:
     is rejected for a reduction in place.
 
     In ``agree``, the ranks vote on what to reduce. ``finish`` starts the
-    remaining reductions, and delivers all results. Hooks run on autograd's threads and other
-    methods on the caller's thread; backward passes of one model must not overlap. Destroying the
-    reducer removes the hooks. An inactive reducer has no hooks and reduces nothing.
+    remaining reductions, and delivers all results. Hooks run on autograd's threads, one at a time,
+    and other methods on the caller's thread; backward passes of one model must not overlap.
+    Destroying the reducer removes the hooks. An inactive reducer has no hooks and reduces nothing.
 
     A ``listener`` receives every ready gradient and submits groups itself; ``finish`` only waits.
     With a ``custom`` reduction, gradients accumulate without limit until ``finish`` calls it.
@@ -91,6 +91,7 @@ class GradientReducer:
 
     Attributes:
         matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
+        hook_lock: Held by each hook. Other code that runs during a backward pass must take it.
         number: Identifies the optimizer in its process set; -1 until ``assign_names``.
         arrived: Whether the last ``agree`` found all ranks at this rank's place, or further.
         feedback: The residuals of the codec.
@@ -141,6 +142,7 @@ class GradientReducer:
         )
         self._tracked = TrackedParameters(encoding, self._step, self._overlap, settings, contract)
         self.matches = self._tracked.records.holds
+        self.hook_lock = self._tracked.collector.lock
         self.feedback = ErrorFeedback(
             encoding.process_set, encoding.sent, is_revocable=contract.may_undo_reductions
         )

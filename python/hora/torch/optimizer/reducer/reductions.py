@@ -98,7 +98,7 @@ class Reductions:
         self.shortage = MemoryShortage(encoding.process_set, is_enabled=is_reported)
         self._factor = WeightFactor(parameters, encoding.op_options, feedback)
         self._encoded: dict[int, _Encoded] = {}  # by parameter index
-        self._unsent: list[ParameterState] = []  # ready, and waiting for the ranks' weights
+        self._unsent: dict[torch.device, list[ParameterState]] = {}  # await the ranks' weights
         self._agreed = _REGULAR  # what the ranks have found out about single parameters
         self._is_abandoned = False  # all that the hooks have started is stale
 
@@ -120,10 +120,12 @@ class Reductions:
             return
         group = state.group
         passes_left = self._parameters.collector.passes_left
+        # Another thread of autograd may be adding to a gradient on another device.
+        unsent = self._unsent.setdefault(state.parameter.device, [])
         if group is None or group.is_bucket or group.is_complete(passes_left):
-            self._unsent.append(state)
-        while self._factor.has_step_factor(self._parameters.prefix, self.weight) and self._unsent:
-            state = self._unsent.pop(0)
+            unsent.append(state)
+        while self._factor.has_step_factor(self._parameters.prefix, self.weight) and unsent:
+            state = unsent.pop(0)
             group = state.group
             members = state.group_members if group is None or group.is_bucket else group.trainable()
             if self.is_any_sent(state.group_members):
