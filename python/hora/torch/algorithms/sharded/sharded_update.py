@@ -326,9 +326,18 @@ class ShardedUpdate(Strategy):
         self._steps = 0
         self._compare_states(parameters)
         copy_from_mapped_checkpoints(parameters)
-        (objections,) = self._sum(not self._reduces_in_update())  # overlap may differ between ranks
+        host = HostGroup(self._process_set, self._op_name())
+        has_other_strides = len(set(host.gather(_digest_of_strides(parameters)))) > 1
+        # Overlap may differ between the ranks.
+        objections, conflicts = self._sum(not self._reduces_in_update(), has_other_strides)
+        if conflicts:
+            raise MismatchError(
+                "ShardedUpdate: the ranks of a host share their parameters, but have different "
+                "memory formats, such as channels_last. Convert the model in the same way on all "
+                "ranks, or use AllReduce()"
+            )
         self._layout = ShardLayout(
-            HostGroup(self._process_set, self._op_name()),
+            host,
             parameters,
             splits=self._check.is_elementwise(),
             reduces=not objections,
@@ -460,6 +469,15 @@ def checksum_of(values: Iterable[object]) -> int:
 def _has_step_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
     """Returns whether the script has hooks that could read the gradients before the update."""
     return bool(optimizer._optimizer_step_pre_hooks or _global_optimizer_pre_hooks)
+
+
+def _digest_of_strides(parameters: list[torch.Tensor]) -> bytes:
+    """Returns 4 bytes that depend on the order in which the parameters' elements are stored."""
+    orders = [
+        sorted((axis for axis in range(p.dim()) if p.size(axis) > 1), key=p.stride)
+        for p in parameters
+    ]
+    return zlib.crc32(repr(orders).encode()).to_bytes(4, "little")
 
 
 def _digest_of_options(optimizer: torch.optim.Optimizer) -> int:
