@@ -861,6 +861,8 @@ class CopyTask:
 class GradientSender:
     """Owns the memory in which gradients are reduced. See ``gradient_sender.h``."""
 
+    keeps_layouts: bool  # channels-last gradients are sent in memory order
+
     def __init__(
         self,
         records: GradientRecords,

@@ -61,6 +61,8 @@ void BindSender(py::module_& module) {
   };
   py::class_<GradientSender, std::shared_ptr<GradientSender>>(module, "GradientSender")
       .def(py::init(make), py::arg("records"), py::arg("options"))
+      .def_property("keeps_layouts", &GradientSender::keeps_layouts,
+                    &GradientSender::set_keeps_layouts)
       .def("set_weighted", &GradientSender::SetWeighted)
       .def("set_factor", &GradientSender::SetFactor)
       .def("set_holding", &GradientSender::SetHolding)

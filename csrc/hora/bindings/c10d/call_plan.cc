@@ -116,7 +116,8 @@ class Planner {
     AddRootToCall(root, /*flows_to_root=*/true);
     if (root == set_.rank()) return true;
     plan_.output_tensors = GetTorchCallbacks().empty_like(tensor);
-    if (!ReadTensor(plan_.output_tensors, entry_.output, /*is_new=*/true)) return false;
+    if (!ReadTensor(plan_.output_tensors, entry_.output, Layouts::kRowMajor, /*is_new=*/true))
+      return false;
     entry_.output = Flat(entry_.output);
     return true;
   }

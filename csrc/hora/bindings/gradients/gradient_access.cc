@@ -3,7 +3,6 @@
 #include <string>
 
 #include "hora/bindings/python/exceptions.h"
-#include "hora/bindings/tensor/tensor_access.h"
 
 namespace hora::bindings {
 namespace {
@@ -81,16 +80,16 @@ py::object AliasOf(py::handle tensor) {
   return Attribute(tensor, kData);
 }
 
-std::optional<TensorView> PlainMemory(py::handle gradient) {
+std::optional<TensorView> PlainMemory(py::handle gradient, Layouts layouts) {
   if (gradient.is_none() || RequiresGrad(gradient)) return std::nullopt;
   TensorView memory;
-  if (!ReadTensor(gradient, memory) || !IsFloatingPoint(memory.dtype)) return std::nullopt;
+  if (!ReadTensor(gradient, memory, layouts) || !IsFloatingPoint(memory.dtype)) return std::nullopt;
   return memory;
 }
 
 AddressRange AddressesOf(py::handle tensor) {
   if (tensor.is_none()) return {};
-  if (TensorView memory; ReadTensor(tensor, memory)) {
+  if (TensorView memory; ReadTensor(tensor, memory, Layouts::kRowMajorOrChannelsLast)) {
     const auto begin = reinterpret_cast<std::uintptr_t>(memory.data);
     return {begin, begin + memory.nbytes()};
   }

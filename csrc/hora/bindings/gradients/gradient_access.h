@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <optional>
 
+#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/tensor/tensor_view.h"
 
 namespace hora::bindings {
@@ -41,7 +42,7 @@ bool HasSingleHook(pybind11::handle parameter);
 pybind11::object AliasOf(pybind11::handle tensor);
 
 // Returns the gradient's memory, or nullopt if only Python can submit the gradient.
-std::optional<TensorView> PlainMemory(pybind11::handle gradient);
+std::optional<TensorView> PlainMemory(pybind11::handle gradient, Layouts layouts);
 
 struct AddressRange {
   std::uintptr_t begin = 0;

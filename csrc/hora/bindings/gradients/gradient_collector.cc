@@ -137,10 +137,14 @@ bool GradientCollector::MoveIntoView(std::size_t index) {
   const Slot& slot = slots_.at(index);
   const py::object& parameter = records_->parameter(index);
   const py::object gradient = GradientOf(parameter);
-  const std::optional<TensorView> memory = PlainMemory(gradient);
+  const std::optional<TensorView> memory = PlainMemory(gradient, Layouts::kRowMajorOrChannelsLast);
   const TensorView& view = slot.view_memory;
-  if (!memory || memory->device != view.device || memory->dtype != view.dtype ||
-      memory->shape != view.shape) {
+  const bool is_same_type = memory && memory->device == view.device && memory->dtype == view.dtype;
+  if (!is_same_type || memory->shape != view.shape) {
+    if (is_same_type && gradient.attr("shape").equal(slot.view.attr("shape"))) {  // channels-last
+      SetGradient(parameter, slot.view.attr("detach")().attr("copy_")(gradient));
+      return true;
+    }
     callbacks_.on_foreign(index);
     return AddressesOf(GradientOf(parameter)) == AddressesOf(slot.view);
   }

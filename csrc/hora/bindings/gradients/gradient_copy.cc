@@ -17,6 +17,7 @@ namespace py = pybind11;
 constexpr std::size_t kCopyBlockBytes = 128u << 10;
 // Copying a smaller gradient is faster than deferring the copy.
 constexpr std::size_t kMinLargeBytes = 64u << 10;
+constexpr Layouts kLayouts = Layouts::kRowMajorOrChannelsLast;
 
 std::uint32_t CopyWithChecksum(std::span<const std::byte> from, std::byte* to) {
   std::uint32_t checksum = 0;
@@ -28,12 +29,16 @@ std::uint32_t CopyWithChecksum(std::span<const std::byte> from, std::byte* to) {
   return checksum;
 }
 
-// Returns true, and fills the views, if both tensors are row-major and have the same form.
+bool AreAlike(const TensorView& first, const TensorView& second) {
+  return first.device == second.device && first.dtype == second.dtype &&
+         first.shape == second.shape;
+}
+
+// Returns true, and fills the views, if both tensors are dense and have the same form and layout.
 bool ReadAlike(py::handle first, TensorView& first_view, py::handle second,
                TensorView& second_view) {
-  return ReadTensor(first, first_view) && ReadTensor(second, second_view) &&
-         first_view.device == second_view.device && first_view.dtype == second_view.dtype &&
-         first_view.shape == second_view.shape;
+  return ReadTensor(first, first_view, kLayouts) && ReadTensor(second, second_view, kLayouts) &&
+         AreAlike(first_view, second_view);
 }
 
 }  // namespace
@@ -51,11 +56,19 @@ py::object GradientCopy::Begin(py::handle gradient, const GradientQueries& queri
     checksum_ = queries.checksum(gradient).cast<std::uint32_t>();
     return buffer_;
   }
-  if (!Fits(gradient)) buffer_ = gradient.attr("new_empty")(gradient.attr("shape"));
-  if (TensorView from, to; !ReadAlike(gradient, from, buffer_, to)) {
+  TensorView from;
+  if (!ReadTensor(gradient, from, kLayouts)) {
+    if (!Fits(gradient)) buffer_ = gradient.attr("new_empty")(gradient.attr("shape"));
     buffer_.attr("copy_")(gradient);
     checksum_ = queries.checksum(gradient).cast<std::uint32_t>();
-  } else if (from.nbytes() < kMinLargeBytes) {
+    return buffer_;
+  }
+  TensorView to;
+  if (!buffer_ || !ReadTensor(buffer_, to, kLayouts) || !AreAlike(from, to)) {
+    buffer_ = gradient.attr("new_empty_strided")(gradient.attr("shape"), gradient.attr("stride")());
+    if (!ReadTensor(buffer_, to, kLayouts)) throw py::type_error("a copy must be a dense tensor");
+  }
+  if (from.nbytes() < kMinLargeBytes) {
     checksum_ = CopyWithChecksum(from.bytes(), to.data);
   } else {
     source_ = AliasOf(gradient);
@@ -103,7 +116,6 @@ void GradientCopy::Free() {
 
 bool GradientCopy::Fits(py::handle gradient) const {
   if (!buffer_) return false;
-  if (TensorView memory, copy; ReadAlike(gradient, memory, buffer_, copy)) return true;
   for (const char* name : {"layout", "device", "dtype", "shape"}) {
     if (!gradient.attr(name).equal(buffer_.attr(name))) return false;
   }

@@ -39,7 +39,8 @@ class GradientCopy {
   GradientCopy(const GradientCopy&) = delete;
   GradientCopy& operator=(const GradientCopy&) = delete;
 
-  // Returns the tensor for a new copy, which is row-major or sparse. Finish or Defer must follow.
+  // Returns the tensor for a new copy, which is sparse or has no gaps. A row-major or channels-last
+  // gradient keeps its layout. Finish or Defer must follow.
   pybind11::object Begin(pybind11::handle gradient, const GradientQueries& queries);
   // Completes the copy, and records its checksum.
   void Finish();

@@ -18,6 +18,16 @@ bool SharesStorage(py::handle first, py::handle second) {
   return first.attr("untyped_storage")().is(second.attr("untyped_storage")());
 }
 
+std::uint32_t RowMajorChecksum(py::handle gradient, const py::object& of_gradient) {
+  TensorView memory;
+  if (ReadTensor(gradient, memory)) return Crc32c(memory.bytes());
+  if (ReadTensor(gradient, memory, Layouts::kRowMajorOrChannelsLast)) {
+    const py::object copy = gradient.attr("contiguous")();
+    if (ReadTensor(copy, memory)) return Crc32c(memory.bytes());
+  }
+  return of_gradient(gradient).cast<std::uint32_t>();
+}
+
 }  // namespace
 
 void GradientRecords::SetParameter(std::size_t index, py::object parameter) {
@@ -82,10 +92,7 @@ std::pair<std::uint32_t, GradientRecords::Indices> GradientRecords::Checksum(
       elsewhere.push_back(index);
       continue;
     }
-    TensorView memory;
-    const std::uint32_t values = ReadTensor(gradient, memory)
-                                     ? Crc32c(memory.bytes())
-                                     : of_gradient(gradient).cast<std::uint32_t>();
+    const std::uint32_t values = RowMajorChecksum(gradient, of_gradient);
     const auto name = names[index].cast<std::string_view>();
     // An odd factor preserves every difference of the values.
     const std::uint32_t odd_factor = Crc32c(std::as_bytes(std::span(name))) | 1;

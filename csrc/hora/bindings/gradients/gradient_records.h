@@ -34,7 +34,7 @@ class GradientRecords {
 
   // Returns 32 bits that depend on the values and the `names` of the CPU gradients, but not on
   // their order or layout, and the indices of the gradients on other devices. `of_gradient` returns
-  // the CRC-32C of a gradient that is not row-major.
+  // the CRC-32C of a gradient that is neither row-major nor channels-last.
   std::pair<std::uint32_t, Indices> Checksum(const pybind11::list& names,
                                              const pybind11::object& of_gradient) const;
 

@@ -281,10 +281,11 @@ bool GradientSender::Submit(const std::string& key, std::span<const std::size_t>
                             Overlap overlap) {
   if (is_weighted_ && (!factor_ || overlap == Overlap::kCopy)) return false;
   const bool is_bucket = slots_.at(indices.front()).bucket.has_value();
+  const Layouts layouts = keeps_layouts_ ? Layouts::kRowMajorOrChannelsLast : Layouts::kRowMajor;
   std::vector<TensorView> memories;
   for (const std::size_t index : indices) {
     if (!slots_[index].is_direct || IsSent(index)) return false;
-    std::optional<TensorView> memory = PlainMemory(GradientOf(records_->parameter(index)));
+    std::optional<TensorView> memory = PlainMemory(GradientOf(records_->parameter(index)), layouts);
     if (!memory) return false;
     // The ranks may not have agreed on buckets since the parameter moved to or from a GPU.
     if ((memory->device.type == DeviceType::kCpu) == is_bucket) return false;
@@ -298,7 +299,7 @@ bool GradientSender::Submit(const std::string& key, std::span<const std::size_t>
   for (std::size_t i = 0; i < indices.size(); ++i) {
     TensorView& memory = memories[i];
     if (overlap == Overlap::kCopy || flights[i].is_clone) {
-      memory = PlainMemory(flights[i].operand).value();
+      memory = PlainMemory(flights[i].operand, layouts).value();
     }
     if (i == 0) {
       entry.input = entry.output = memory;

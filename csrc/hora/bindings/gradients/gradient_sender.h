@@ -31,10 +31,10 @@ enum class Overlap : std::uint8_t {
   kInPlace,  // the gradient, which the script must then leave alone
 };
 
-// Submits dense, row-major floating-point gradients without running Python code. The caller submits
-// all others, with the tensors that Take returns, and waits for them before Deliver or Discard.
-// All methods require the GIL; those that wait release it, and propagate the exceptions of signal
-// handlers.
+// Submits row-major and channels-last floating-point gradients without running Python code. The
+// caller submits all others, with the tensors that Take returns, and waits for them before Deliver
+// or Discard. All methods require the GIL; those that wait release it, and propagate the exceptions
+// of signal handlers. Not thread-safe: during a backward pass, callers hold the collector's lock.
 class GradientSender {
  public:
   using Indices = std::vector<std::size_t>;
@@ -56,6 +56,10 @@ class GradientSender {
   // Sets the number by which a weighted gradient is multiplied. Its operation has an additional
   // empty tensor; see weighted_average.py.
   void SetFactor(std::optional<double> factor) { factor_ = factor; }
+  // Whether channels-last gradients are sent in memory order, which fails with a shape mismatch if
+  // the ranks' layouts differ. If false, the caller must submit them in row-major order.
+  bool keeps_layouts() const { return keeps_layouts_; }
+  void set_keeps_layouts(bool keeps_layouts) { keeps_layouts_ = keeps_layouts; }
 
   // Submits a gradient from its hook, or the bucket whose last member it is. Returns
   // false if the caller must handle that gradient or bucket.
@@ -148,6 +152,7 @@ class GradientSender {
   bool is_holding_ = false;
   Indices held_;
   std::size_t held_bytes_ = 0;
+  bool keeps_layouts_ = true;
   bool is_weighted_ = false;
   std::optional<double> factor_;
   HookStreams hook_streams_;

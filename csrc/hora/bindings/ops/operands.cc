@@ -71,7 +71,7 @@ bool ReadPair(py::handle input, py::object& output, const ProcessSet& set, const
     if (input.is_none() || !HasOutput(params.kind)) return true;
     output = NewOutput(input, input_memory.shape, params.kind, set);
   }
-  if (!ReadTensor(output, output_memory, is_new)) return false;
+  if (!ReadTensor(output, output_memory, Layouts::kRowMajor, is_new)) return false;
   if (is_new && output_memory.device.type == DeviceType::kCpu)
     AdviseHugePages(output_memory.bytes());
   return true;

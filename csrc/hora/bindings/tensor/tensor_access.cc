@@ -74,35 +74,56 @@ bool IsDense(const dlpack::Tensor& tensor) {
   return true;
 }
 
-bool FromDLPack(const dlpack::Tensor& tensor, TensorView& view) {
+// Replaces the shape of a channels-last tensor with that of its memory; see Layouts. Returns false
+// for other strides.
+bool MoveChannelsLast(const std::int64_t* strides, Shape& shape) {
+  const auto rank = static_cast<std::size_t>(shape.rank());
+  if (rank != 4 && rank != 5) return false;
+  std::array<std::int64_t, 6> dims{};
+  std::int64_t expected = 1;
+  for (std::size_t position = rank; position-- > 0;) {
+    const std::size_t axis = position == rank - 1 ? 1 : position == 0 ? 0 : position + 1;
+    dims[position] = shape.dims()[axis];
+    if (dims[position] != 1 && strides[axis] != expected) return false;
+    expected *= dims[position];
+  }
+  dims[rank] = 1;
+  shape = Shape(std::span(dims.data(), rank + 1));
+  return true;
+}
+
+bool FromDLPack(const dlpack::Tensor& tensor, Layouts layouts, TensorView& view) {
   const std::optional<DType> dtype = ToDType(tensor.dtype);
   const bool is_on_cpu = tensor.device.type == dlpack::kCpu;
-  if (!dtype || !(is_on_cpu || tensor.device.type == dlpack::kCuda) || !IsDense(tensor)) {
-    return false;
-  }
+  if (!dtype || !(is_on_cpu || tensor.device.type == dlpack::kCuda)) return false;
+  const bool is_row_major = IsDense(tensor);
+  if (!is_row_major && layouts == Layouts::kRowMajor) return false;
   view = {.data = static_cast<std::byte*>(tensor.data) + tensor.byte_offset,
           .dtype = *dtype,
           .device = {is_on_cpu ? DeviceType::kCpu : DeviceType::kCuda,
                      static_cast<std::int16_t>(tensor.device.index)},
           .shape = Shape(std::span(tensor.shape, static_cast<std::size_t>(tensor.ndim)))};
-  return true;
+  return is_row_major || MoveChannelsLast(tensor.strides, view.shape);
 }
 
-bool FromAttributes(py::handle tensor, TensorView& view) {
+bool FromAttributes(py::handle tensor, Layouts layouts, TensorView& view) {
   if (!py::hasattr(tensor, "data_ptr")) return false;
   const std::string dtype_name = py::str(tensor.attr("dtype"));
   const std::optional<DType> dtype = ToDType(std::string_view(dtype_name));
   const std::string layout = py::str(tensor.attr("layout"));
   const std::string device = py::str(tensor.attr("device").attr("type"));
-  const bool is_dense = layout == "torch.strided" && tensor.attr("is_contiguous")().cast<bool>();
-  if (!dtype || !is_dense || (device != "cpu" && device != "cuda")) return false;
+  if (!dtype || layout != "torch.strided" || (device != "cpu" && device != "cuda")) return false;
+  const bool is_row_major = tensor.attr("is_contiguous")().cast<bool>();
+  if (!is_row_major && layouts == Layouts::kRowMajor) return false;
   const py::object index = tensor.attr("device").attr("index");
   view = {.data = reinterpret_cast<std::byte*>(tensor.attr("data_ptr")().cast<std::uintptr_t>()),
           .dtype = *dtype,
           .device = {device == "cpu" ? DeviceType::kCpu : DeviceType::kCuda,
                      index.is_none() ? std::int16_t{0} : index.cast<std::int16_t>()},
           .shape = Shape(tensor.attr("shape").cast<std::vector<std::int64_t>>())};
-  return true;
+  if (is_row_major) return true;
+  const auto strides = tensor.attr("stride")().cast<std::vector<std::int64_t>>();
+  return MoveChannelsLast(strides.data(), view.shape);
 }
 
 // Returns null if the type has no exchange API (older PyTorch) of our major version.
@@ -185,18 +206,18 @@ void SetTensorTypes(py::handle types) {
   GetTorchClasses().is_conj = first.attr("is_conj");
 }
 
-bool ReadTensor(py::handle tensor, TensorView& view, bool is_new) try {
+bool ReadTensor(py::handle tensor, TensorView& view, Layouts layouts, bool is_new) try {
   const TensorClass known = ClassOf(tensor);
   if (known.is_derived) return false;
   if (known.api == nullptr) {
-    if (!FromAttributes(tensor, view)) return false;
+    if (!FromAttributes(tensor, layouts, view)) return false;
   } else {
     dlpack::Tensor memory{};
     if (known.api->tensor_from_object(tensor.ptr(), &memory) != 0) {
       PyErr_Clear();  // sparse, quantized, meta, ...
       return false;
     }
-    if (!FromDLPack(memory, view)) return false;
+    if (!FromDLPack(memory, layouts, view)) return false;
   }
   if (view.data == nullptr && view.nbytes() != 0) return false;  // a wrapper without storage
   return is_new || !known.is_pytorch || StoresPlainValues(tensor, view.dtype);

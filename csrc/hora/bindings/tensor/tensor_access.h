@@ -13,14 +13,24 @@
 
 namespace hora::bindings {
 
-// Fills `view` and returns true if the engine can use the tensor as it is: dense, row-major, of a
-// known dtype, and on the CPU or a GPU. Otherwise returns false, and the caller must convert the
-// tensor or report the error. Never raises.
+// The memory layouts that a caller accepts.
+enum class Layouts : std::uint8_t {
+  kRowMajor,
+  // The view of a channels-last tensor has the shape [N, (D,) H, W, C, 1]. The last dimension makes
+  // it differ from the row-major shape even if C = H = W, so that the negotiation detects ranks
+  // with different layouts. in_memory_order() in parameter_state.py returns the same shape.
+  kRowMajorOrChannelsLast,
+};
+
+// Fills `view` and returns true if the engine can use the tensor as it is: dense, in one of the
+// `layouts`, of a known dtype, and on the CPU or a GPU. Otherwise returns false, and the caller
+// must convert the tensor or report the error. Never raises.
 //
 // Uses DLPack's C exchange API (PyTorch >= 2.11), or else the attributes of torch.Tensor. `view` is
 // valid while `tensor` is alive and not resized. `is_new` skips the check for negative and
 // conjugate views, for an output that was just allocated.
-bool ReadTensor(pybind11::handle tensor, TensorView& view, bool is_new = false);
+bool ReadTensor(pybind11::handle tensor, TensorView& view, Layouts layouts = Layouts::kRowMajor,
+                bool is_new = false);
 
 // Returns the tensor's DLPack description, which borrows from the tensor, or nullopt if the
 // exchange API is missing or rejects the tensor. Never raises.

@@ -127,7 +127,7 @@ def warmed_up(loop, blocks, overlap=None):
 def python_lines(loop, blocks, overlap=None):
     """Returns how many lines each function of hora runs in a steady step."""
     training = warmed_up(loop, blocks, overlap)
-    with torch.autograd.set_multithreading_enabled(False), _traced() as lines:
+    with torch.autograd.set_multithreading_enabled(False), traced() as lines:
         training.run(loop)
     return lines
 
@@ -141,7 +141,8 @@ def votes(loop, overlap=None):
 
 
 @contextmanager
-def _traced():
+def traced():
+    """Returns a context that counts the lines that each function of hora runs on this thread."""
     lines = Counter()
 
     def trace(frame, _event, _argument):

@@ -157,7 +157,7 @@ def in_memory_order(gradient: torch.Tensor) -> torch.Tensor:
     """Returns a row-major view of a channels-last gradient, and any other gradient unchanged."""
     if gradient.dim() not in (4, 5) or gradient.is_sparse or gradient.is_contiguous():
         return gradient
-    view = gradient.movedim(1, -1).unsqueeze(-1)  # the shape must differ even if C = H = W
+    view = gradient.movedim(1, -1).unsqueeze(-1)  # as ``Layouts`` in tensor_access.h explains
     return view if view.is_contiguous() else gradient
 
 

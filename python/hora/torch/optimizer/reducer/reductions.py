@@ -49,10 +49,11 @@ class _Encoded(NamedTuple):
     """A gradient that Python has submitted."""
 
     handle: Handle[Any]
-    restore: Restore | None
-    is_copy: bool
-    is_gathered: bool
-    unpruned: UnprunedIndices | None  # the mask with which it was sent
+    operand: torch.Tensor
+    restore: Restore | None = None
+    is_copy: bool = False
+    is_gathered: bool = False
+    unpruned: UnprunedIndices | None = None  # the mask with which it was sent
 
 
 class _Operation(NamedTuple):
@@ -87,12 +88,12 @@ class Reductions:
         *,
         keeps_layouts: bool,
     ) -> None:
-        """With ``keeps_layouts``, GPU gradients are sent in memory order, if the ranks agree."""
+        """With ``keeps_layouts``, gradients are sent in memory order while the ranks agree."""
         self._parameters = parameters
         self._sender = parameters.sender
         self._encoding = encoding
         self._feedback = feedback
-        self._keeps_layouts = keeps_layouts
+        self._may_keep_layouts = keeps_layouts
         self.weight: float | None = None
         is_reported = parameters.contract.reports_memory_shortage
         self.shortage = MemoryShortage(encoding.process_set, is_enabled=is_reported)
@@ -334,22 +335,9 @@ class Reductions:
 
     def deliver(self, indices: Sequence[int] | None = None) -> None:
         """Gives these gradients, or all, their results. Blocks, and then raises the first error."""
-        errors: dict[int, HoraError] = {}
-        delivered: list[ParameterState] = []
-        for index in list(self._encoded) if indices is None else indices:
-            if (encoded := self._encoded.get(index)) is None:
-                continue
-            state = self._parameters.states[index]
-            delivered.append(state)
-            if encoded.is_copy:
-                state.gradient_to_reduce()  # records the layout, now that it is final
-            try:
-                encoded.handle.wait()
-                if encoded.restore is not None and (result := encoded.restore()).is_sparse:
-                    state.set_sparse_result(result)
-            except HoraError as error:
-                errors[index] = error.with_traceback(None)  # no cycle may keep the pass alive
-            del self._encoded[index]
+        encoded = filter(self._encoded.__contains__, self._encoded if indices is None else indices)
+        delivered = list(map(self._parameters.states.__getitem__, encoded))
+        errors = self._decode(delivered)
         weighted = [] if self.weight is None else self._sender.multiplied(indices)
         errors |= self._sender.deliver(indices)
         self._feedback.after_delivery()
@@ -471,18 +459,18 @@ class Reductions:
             self._sender.discard([part.index for part in parts])
             self._feedback.restore([operation.name, *(part.name for part in parts)])
             raise
-        for part, restore in zip(parts, restores, strict=True):
+        for part, tensor, restore in zip(parts, tensors, restores, strict=True):
             self._encoded[part.index] = _Encoded(
-                handle, restore, is_copy, part.index in gathered, part.encoding.unpruned()
+                handle, tensor, restore, is_copy, part.index in gathered, part.encoding.unpruned()
             )
 
     def _start_placeholder(self, operation: _Operation) -> None:
         key = self._parameters.key(operation.name)
-        handle = start_group_in_place(key, [placeholder()], self._encoding.op_options)
+        operand = placeholder()
+        handle = start_group_in_place(key, [operand], self._encoding.op_options)
         indices = [part.index for part in operation.states]
         self._sender.take(indices, Overlap.NONE)
-        encoded = _Encoded(handle, None, is_copy=False, is_gathered=False, unpruned=None)
-        self._encoded |= dict.fromkeys(indices, encoded)
+        self._encoded |= dict.fromkeys(indices, _Encoded(handle, operand))
 
     def _operations(
         self, states: list[ParameterState], group: GradientGroup | None, gathered: Container[int]
@@ -542,7 +530,7 @@ class Reductions:
         if residual_names:
             may_be_undone = is_copy or self._feedback.is_revocable
             self._prepare_residuals(operation, may_be_undone=may_be_undone)
-        if all(map(self._keeps_layout, states)):
+        if self._sender.keeps_layouts and all(map(self._may_keep_layout, states)):
             tensors = list(map(in_memory_order, tensors))
         encodings = [state.encoding for state in states]
         group = states[0].group
@@ -552,9 +540,28 @@ class Reductions:
             digest = digest_of(state.name for state in states)  # the name does not identify them
         return start_group(key, tensors, encodings, factor, op_options=options, digest=digest)
 
-    def _keeps_layout(self, state: ParameterState) -> bool:
-        """Returns whether a gradient is sent in its memory order, which saves a GPU two copies."""
-        return state.parameter.is_cuda and self._keeps_layouts and state.encoding.is_elementwise
+    def _may_keep_layout(self, state: ParameterState) -> bool:
+        """Returns whether any rank may send a gradient in memory order, which saves two copies."""
+        return self._may_keep_layouts and state.encoding.is_elementwise
+
+    def _decode(self, states: list[ParameterState]) -> dict[int, HoraError]:
+        """Waits for gradients that Python has submitted. Returns the errors by index."""
+        errors = {}
+        for state in states:
+            encoded = self._encoded[state.index]
+            if encoded.is_copy:
+                state.gradient_to_reduce()  # records the layout, now that it is final
+            result = encoded.operand  # after a mismatch, a repetition needs its weighted values
+            try:
+                encoded.handle.wait()
+                if encoded.restore is not None:
+                    result = encoded.restore()
+            except HoraError as error:
+                errors[state.index] = error.with_traceback(None)  # no cycle may keep the pass alive
+            if result.is_sparse:
+                state.set_sparse_result(result)
+            del self._encoded[state.index]
+        return errors
 
     def _are_same_on_all_ranks(self, states: list[ParameterState]) -> bool:
         digest = digest_of(sorted(state.name for state in states))
@@ -564,23 +571,25 @@ class Reductions:
 
     def _handle_errors(self, errors: dict[int, HoraError]) -> None:
         """Repeats the reductions that failed for their layout, and raises the first other error."""
-        failed = {self._parameters.states[index]: errors[index] for index in sorted(errors)}
-        # If the ranks' memory layouts differ, so do the shapes, and all ranks get this error.
-        mismatched = (s for s in failed if failed[s].reason is ErrorReason.SHAPE_MISMATCH)
-        repeated = list(filter(self._keeps_layout, mismatched))
-        if repeated and not self._are_same_on_all_ranks(repeated):
-            repeated = []
-        if repeated:
-            self._keeps_layouts = False
-            named = ((self._parameters.key(s.name), s.gradient_to_reduce()) for s in repeated)
-            start_each(named, self._encoding_by_key(), None)()  # they are already weighted
-        for state, error in failed.items():
-            if state in repeated:
-                continue
+        states = self._parameters.states
+        # If the ranks' memory layouts differ, so do the shapes, and all ranks get this error. A new
+        # or joined rank has missed an earlier mismatch, so ``keeps_layouts`` may differ as well.
+        mismatched = (states[i] for i in errors if errors[i].reason is ErrorReason.SHAPE_MISMATCH)
+        repeated = list(filter(self._may_keep_layout, mismatched))
+        if repeated and self._are_same_on_all_ranks(repeated):
+            self._sender.keeps_layouts = False
+            for state in repeated:
+                del errors[state.index]
+                key = self._parameters.key(state.name)
+                gradient = state.gradient_to_reduce()  # it is already weighted
+                handle, (restore,) = start_group(key, [gradient], [state.encoding], None)
+                self._encoded[state.index] = _Encoded(handle, gradient, restore)
+            errors |= self._decode(repeated)
+        for index, error in sorted(errors.items()):
             if error.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
                 self._factor.match_exchange(self._parameters.prefix)  # only some ranks have weights
             if isinstance(error, MismatchError):
-                members = state.group_members
+                members = states[index].group_members
                 raise add_mismatch_hint(
                     error,
                     [each.encoding for each in members],
