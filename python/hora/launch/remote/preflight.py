@@ -303,10 +303,10 @@ class Preflight:
         if self._ssh.python and not agent.host.is_local:
             command = with_interpreter(command, self._ssh.python)
         exported = {} if agent.host.is_local else self._exported
-        forwarded = self._forwarded
+        forwarded = dict(self._forwarded)
         if agent.host.srun:
-            # srun has passed on the environment, and has set CUDA_VISIBLE_DEVICES for that node.
-            exported, forwarded = gpu_requests(os.environ), terminal_variables(self._spec.size)
+            exported = gpu_requests(os.environ)
+            forwarded.pop("CUDA_VISIBLE_DEVICES", None)  # srun has set it for that node
         variables = messages.Variables(
             exported=exported,
             forwarded=forwarded,

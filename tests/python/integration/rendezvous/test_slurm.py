@@ -180,6 +180,21 @@ def test_both_ways_of_starting_have_the_same_ranks(slurm, tmp_path, allocation):
         assert allocation.gpus in (None, gpus), name
 
 
+def test_agents_accept_counts_and_get_the_forwarded_variables_without_export(slurm, tmp_path):
+    script = (
+        f"NCCL_DEBUG=WARN {shlex.join(HORARUN)} --slurm --no-prefix --max-restarts=1 --spares=0 "
+        f"-x HORA_RENDEZVOUS_DIR={tmp_path}/jobs "
+        "--slurm-options='--export=NONE --nodes=2 --ntasks-per-node=2' "
+        "/bin/sh -c 'echo $SLURMD_NODENAME $NCCL_DEBUG' >ranks"
+    )
+    options = ("--parsable", f"--chdir={tmp_path}", "--output=log", "-N2", "--ntasks-per-node=2")
+    code, out, err = slurm.run("sbatch", *options, "--wrap", script)
+    assert code == 0, err
+    assert slurm.wait_for_job(out.strip(), 120) == "COMPLETED", (tmp_path / "log").read_text()
+    ranks = sorted((tmp_path / "ranks").read_text().splitlines())
+    assert ranks == ["n1 WARN"] * 2 + ["n2 WARN"] * 2
+
+
 def test_commands_of_the_manual(slurm, tmp_path):
     for page, commands in manual.commands("slurm").items():
         env = prepare(tmp_path, page)
