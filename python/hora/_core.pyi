@@ -436,6 +436,9 @@ def decode(codec: CodecParams, message: Any, values: Any) -> None:
 def cpu_quota(root: str = "/") -> float | None:
     """Returns the lowest CPU quota of this process's cgroups, in cores. Tests set ``root``."""
 
+def default_network_threads() -> int:
+    """Returns the threads for transfers between hosts of a rank that is alone on this host."""
+
 def memory_limit(root: str = "/") -> int | None:
     """Returns the lowest memory limit of this process's cgroups, in bytes."""
 

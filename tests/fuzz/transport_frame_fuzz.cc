@@ -52,9 +52,15 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   }
   fuzz::SendAndClose(std::move(member), bytes);
   const auto read_all = [&] {
-    do {
+    for (bool has_read = true; has_read;) {
+      has_read = false;
       links.HandleEvents({.peer = 1}, EPOLLIN);
-    } while (links.Transfer() || links.has_work());
+      while (const auto transfer = links.BeginTransfer()) {
+        const std::size_t moved = transfer->connection->Transfer();
+        links.EndTransfer(*transfer, moved);
+        has_read |= moved > 0;
+      }
+    }
   };
   read_all();
   // The link takes the end of the stream for a reset, and dials again.

@@ -38,8 +38,9 @@ struct DataPlaneConfig {
   std::size_t urgent_bytes = env::kUrgentBytes.default_value;
   std::size_t result_memory_bytes = env::kResultMemoryBytes.default_value;
   int threads = env::kThreads.default_value;  // 0: chosen by ThreadCount
-  // Limits that choice. Set by the caller, not by the environment.
+  // These limit that choice. Set by the caller, not by the environment.
   int max_threads = std::numeric_limits<int>::max();
+  int omp_threads = std::numeric_limits<int>::max();  // does not limit the network's threads
 };
 
 struct NetworkConfig {

@@ -6,7 +6,8 @@
 //   sets        starts a set that another local rank has started
 //   liveness    watches the sockets of local ranks
 //   network     connects, sends heartbeats, and moves and reduces data while no caller polls
-//   helper      shares large copies, reductions and transfers
+//   transfer    moves and reduces data between hosts if one thread cannot keep up
+//   helper      shares large copies and reductions within a host
 //   column      runs a further column of a small host
 //   nccl, mpi   make that library's blocking calls; nccl aborts its communicator if the set fails
 //   futures, profiler, graphs

@@ -5,7 +5,9 @@
 #include <string>
 
 #include "hora/base/cgroup.h"
+#include "hora/base/wait.h"
 #include "hora/bindings/bind.h"
+#include "hora/engine/thread_count.h"
 #include "hora/shm/available_memory.h"
 
 namespace hora::bindings {
@@ -18,6 +20,8 @@ void BindCgroup(pybind11::module_& module) {
       "memory_limit", [](const std::string& path) { return MemoryLimit(path); }, root);
   module.def(
       "available_memory", [](const std::string& path) { return AvailableMemory(path); }, root);
+  module.def("default_network_threads",
+             [] { return NetworkThreadCount({}, {.cores = UsableCores(), .quota = CpuQuota()}); });
 }
 
 }  // namespace hora::bindings

@@ -70,8 +70,9 @@ class Engine {
   const Metrics& metrics() const { return metrics_; }
   Timeline& timeline() { return timeline_; }
   DeviceContext& device() { return *device_; }
-  // See ThreadCount.
+  // See ThreadCount and NetworkThreadCount.
   int threads() const { return job_->threads == nullptr ? 1 : job_->threads->size(); }
+  int network_threads() const { return job_->network_threads; }
   int ranks_sharing_cores() const { return job_->ranks_sharing_cores; }
 
   ProcessSet& global() const { return *global_; }

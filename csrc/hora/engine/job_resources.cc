@@ -10,11 +10,11 @@
 namespace hora {
 namespace {
 
-std::shared_ptr<ThreadPool> MakeThreadPool(const Config& config, const Board& host,
-                                           int local_rank) {
-  const int threads = ThreadCount(
-      config.data_plane,
-      {.cores = host.OwnCores(local_rank), .local_ranks = host.size(), .quota = CpuQuota()});
+CpuBudget BudgetOf(const Board& host, int local_rank) {
+  return {.cores = host.OwnCores(local_rank), .local_ranks = host.size(), .quota = CpuQuota()};
+}
+
+std::shared_ptr<ThreadPool> MakeThreadPool(int threads) {
   return threads > 1 ? std::make_shared<ThreadPool>(threads) : nullptr;
 }
 
@@ -39,13 +39,16 @@ JobResources::JobResources(int job_rank, HostLayout job_layout, const Config& jo
       liveness(rank, std::move(group.peers), board, RankMap(job_config.group.global_ranks),
                layout.first_of(layout.host_of(rank))),
       result_memory(std::make_shared<OutputPool>(job_config.data_plane.result_memory_bytes)),
-      threads(MakeThreadPool(job_config, *board, layout.local_of(rank))),
+      threads(MakeThreadPool(
+          ThreadCount(job_config.data_plane, BudgetOf(*board, layout.local_of(rank))))),
+      network_threads(
+          NetworkThreadCount(job_config.data_plane, BudgetOf(*board, layout.local_of(rank)))),
       ranks_sharing_cores(board->RanksSharingCores(layout.local_of(rank))),
       min_own_cores(MinOwnCores(*board)),
       receipts(std::make_shared<SendReceipts>(
           rank, layout, board, network == nullptr ? nullptr : network->global_set()->transport())),
       watcher(board, layout.local_of(rank)) {
-  if (network != nullptr) network->group().transport->UseThreads(threads);
+  if (network != nullptr) network->group().transport->UseThreads(network_threads);
 }
 
 JobResources::~JobResources() = default;

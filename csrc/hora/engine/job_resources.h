@@ -47,6 +47,7 @@ class JobResources {
   Liveness liveness;
   const std::shared_ptr<OutputPool> result_memory;
   const std::shared_ptr<ThreadPool> threads;  // null if this rank has one thread
+  const int network_threads;                  // see NetworkThreadCount
   const int ranks_sharing_cores;              // see Board::RanksSharingCores
   const int min_own_cores;                    // see RankResources
   const std::shared_ptr<SendReceipts> receipts;

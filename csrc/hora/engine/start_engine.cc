@@ -123,7 +123,8 @@ Result<Engine::Owner> StartEngine(const StartOptions& options, Config config) {
   // A subgroup does not see all ranks of the host, so it gets no more threads than earlier engines.
   static std::atomic<int> fewest_threads{std::numeric_limits<int>::max()};
   DataPlaneConfig& data_plane = config.data_plane;
-  data_plane.max_threads = std::min(OmpThreadLimit(), fewest_threads.load());
+  data_plane.max_threads = fewest_threads.load();
+  data_plane.omp_threads = OmpThreadLimit();
   data_plane.window_bytes = WindowBytesForThreads(data_plane, options.topology.local_size);
   std::atomic<bool> has_formed{false};
   const bootstrap::RendezvousMonitor monitor(MonitorOptionsOf(options, config, has_formed));
@@ -135,7 +136,7 @@ Result<Engine::Owner> StartEngine(const StartOptions& options, Config config) {
   Result<Engine::Owner> engine = Engine::Start(options.topology, config, std::move(*group));
   if (!engine) return engine;
   StartReportService(**engine, std::move(reporting), options.stack);
-  fewest_threads.store(std::min(fewest_threads.load(), (*engine)->threads()));
+  fewest_threads.store(std::min(fewest_threads.load(), (*engine)->network_threads()));
   return engine;
 }
 

@@ -19,13 +19,18 @@ int OmpThreadLimit() {
   return threads > 0 ? threads : std::numeric_limits<int>::max();
 }
 
-int ThreadCount(const DataPlaneConfig& config, const CpuBudget& budget) {
+int NetworkThreadCount(const DataPlaneConfig& config, const CpuBudget& budget) {
   if (config.threads > 0) return config.threads;
   int threads = std::min({budget.cores, config.max_threads, kMaxDefaultThreads});
   if (budget.quota) {
     threads = static_cast<int>(std::min<double>(threads, *budget.quota / budget.local_ranks));
   }
   return std::max(threads, 1);
+}
+
+int ThreadCount(const DataPlaneConfig& config, const CpuBudget& budget) {
+  const int threads = NetworkThreadCount(config, budget);
+  return config.threads > 0 ? threads : std::min(threads, config.omp_threads);
 }
 
 std::size_t WindowBytesForThreads(const DataPlaneConfig& config, int local_ranks) {

@@ -1,4 +1,4 @@
-// The number of threads for a rank's large copies and reductions.
+// The numbers of threads for a rank's large transfers, copies and reductions.
 #pragma once
 
 #include <cstddef>
@@ -8,7 +8,7 @@
 
 namespace hora {
 
-// The default limit. Copies and reductions are bound by memory bandwidth, not by arithmetic.
+// The default limit. More threads would be bound by the bandwidth of the memory or the network.
 inline constexpr int kMaxDefaultThreads = 16;
 
 // The CPU resources of one rank.
@@ -21,8 +21,13 @@ struct CpuBudget {
 // Returns the program's own limit, OMP_NUM_THREADS, or the largest int if that is unset or invalid.
 int OmpThreadLimit();
 
-// Returns HORA_THREADS if it is set. Otherwise returns the cores of the budget, limited by the
-// rank's share of the quota, config.max_threads and kMaxDefaultThreads. The result is at least 1.
+// Returns the threads for transfers between hosts: HORA_THREADS if it is set, and otherwise the
+// cores of the budget, limited by the rank's share of the quota, config.max_threads and
+// kMaxDefaultThreads. The result is at least 1.
+int NetworkThreadCount(const DataPlaneConfig& config, const CpuBudget& budget);
+
+// Returns the threads for copies and reductions within a host. The default is also limited by
+// config.omp_threads.
 int ThreadCount(const DataPlaneConfig& config, const CpuBudget& budget);
 
 // Returns the size of a window: config.window_bytes for each thread, so that a step has enough work

@@ -432,8 +432,9 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                        "the maximum size of a fused batch; 0: no fusion")),
         _choice("HORA_BIND_TO", "none", ("numa", "core", "none"),
                 "the cores to which `horarun` binds each rank"),
-        _engine(_count("HORA_THREADS", 0, 0, 256, "threads of a rank for large copies and "
-                       "reductions; 0: the rank's own cores, at most `OMP_NUM_THREADS` and 16")),
+        _engine(_count("HORA_THREADS", 0, 0, 256, "threads of a rank for large transfers, copies "
+                       "and reductions; 0: the rank's own cores, at most 16, and within a host at "
+                       "most `OMP_NUM_THREADS`")),
         _engine(_bytes("HORA_CHUNK_BYTES", 0, "bytes per step; 0: for each thread 256 KiB, or "
                        "64 KiB on a host with 3 or more ranks and a core for each", 64 << 20)),
         _engine(_bytes("HORA_WINDOW_BYTES", 256 << 10, "the size of one window, a rank's staging "

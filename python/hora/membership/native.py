@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         choose_address,
         choose_server_address,
         cpu_quota,
+        default_network_threads,
         host_identity,
         init_failure_message,
         is_in_rack_list,
@@ -41,10 +42,10 @@ if TYPE_CHECKING:
     __all__ = [
         "HorarunLauncher", "Launcher", "RankRecord", "Rendezvous", "RendezvousMonitor",
         "StoreServer", "available_memory", "choose_address", "choose_server_address", "cpu_quota",
-        "host_identity", "init_failure_message", "is_in_rack_list", "job_id_of_key",
-        "launcher_variables", "make_offer", "measurable_host_counts", "memory_limit",
-        "network_interfaces", "other_addresses", "parse_slurm_counts", "place_rank", "rack_in_list",
-        "reach", "read_offer", "read_secret_file", "report_init_failure",
+        "default_network_threads", "host_identity", "init_failure_message", "is_in_rack_list",
+        "job_id_of_key", "launcher_variables", "make_offer", "measurable_host_counts",
+        "memory_limit", "network_interfaces", "other_addresses", "parse_slurm_counts", "place_rank",
+        "rack_in_list", "reach", "read_offer", "read_secret_file", "report_init_failure",
     ]  # fmt: skip
 else:
 

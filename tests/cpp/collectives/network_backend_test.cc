@@ -15,17 +15,19 @@ constexpr Duration kSoon = std::chrono::seconds(2);
 struct Case {
   int size = 1;
   SecurityMode security_mode = SecurityMode::kChecksum;
+  int threads = 1;
 };
 
 std::string NameOfCase(const testing::TestParamInfo<Case>& tested) {
   return std::to_string(tested.param.size) +
-         SecurityModeName({tested.param.security_mode, tested.index});
+         SecurityModeName({tested.param.security_mode, tested.index}) +
+         (tested.param.threads > 1 ? "Threads" : "");
 }
 
 class TcpConformance : public testing::TestWithParam<Case> {};
 
 TEST_P(TcpConformance, Conforms) {
-  TcpRanks group(GetParam().size, GetParam().security_mode);
+  TcpRanks group(GetParam().size, GetParam().security_mode, {}, GetParam().threads);
   ExpectConformance(group,
                     {.in_rank_order = GetParam().size <= 3, .edges = {10 * kKiB, 130 * kKiB}});
 }
@@ -34,7 +36,8 @@ INSTANTIATE_TEST_SUITE_P(Ranks, TcpConformance, testing::Values(Case{2, Security
                          NameOfCase);
 INSTANTIATE_TEST_SUITE_P(RanksExtended, TcpConformance,
                          testing::Values(Case{1}, Case{2}, Case{3}, Case{4}, Case{5},
-                                         Case{3, SecurityMode::kTls}),
+                                         Case{3, SecurityMode::kTls},
+                                         Case{3, SecurityMode::kChecksum, 4}),
                          NameOfCase);
 
 std::vector<float> Ones(std::size_t bytes) { return std::vector<float>(bytes / sizeof(float), 1); }
@@ -62,7 +65,8 @@ TEST(NetworkBackendExtended, ConformsInALargeGroup) {
 
 // A repair reads the tensors themselves, which the call overwrites and the caller then frees.
 TEST(NetworkBackend, LargeSumsInPlaceSurviveResets) {
-  for (const int size : {2, 4}) {
+  for (const auto& [ranks, threads] : {std::pair(2, 1), {4, 1}, {2, 4}, {3, 4}}) {
+    const int size = ranks;
     Random random(1);
     int resets_left = 0;
     const auto reset = [&] {
@@ -70,10 +74,11 @@ TEST(NetworkBackend, LargeSumsInPlaceSurviveResets) {
       ResetAConnection(random);
       return Status::Ok();
     };
-    TcpRanks group(size, SecurityMode::kTls, [&](EndpointWaiterOptions& options) {
+    const auto options_of = [&](EndpointWaiterOptions& options) {
       if (options.rank != 0) return;
       options.preemption = {[&] { return resets_left > 0 && random() % 4 == 0; }, reset};
-    });
+    };
+    TcpRanks group(size, SecurityMode::kTls, options_of, threads);
     group.RunOk([&](int rank, CollectiveBackend& backend) {
       for (int step = 0; step < 8; ++step) {
         if (rank == 0 && step > 0) resets_left = 2;
@@ -117,7 +122,7 @@ class TcpLoss : public testing::TestWithParam<Case> {};
 
 // A peer disconnects after some steps of a call. The others must fail promptly with its address.
 TEST_P(TcpLoss, PeerDisconnectFailsAllRanksPromptly) {
-  const auto [size, security_mode] = GetParam();
+  const auto [size, security_mode, threads] = GetParam();
   for (const std::size_t point : {1u, 2u, 7u, 40u}) {
     SCOPED_TRACE(point);
     std::atomic<std::size_t> yields{0};
@@ -132,7 +137,7 @@ TEST_P(TcpLoss, PeerDisconnectFailsAllRanksPromptly) {
         return Status(StatusCode::kShutDown, "this rank leaves");
       };
     };
-    TcpRanks group(size, security_mode, options_of);
+    TcpRanks group(size, security_mode, options_of, threads);
     group_pointer = &group;
     const TimePoint start = SteadyClock::Instance().Now();
     const auto statuses = group.Run([&](int rank, CollectiveBackend& backend) {
@@ -159,7 +164,10 @@ TEST_P(TcpLoss, PeerDisconnectFailsAllRanksPromptly) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, TcpLoss, testing::Values(Case{3, SecurityMode::kTls}), NameOfCase);
+INSTANTIATE_TEST_SUITE_P(Ranks, TcpLoss,
+                         testing::Values(Case{3, SecurityMode::kTls},
+                                         Case{3, SecurityMode::kTls, 4}),
+                         NameOfCase);
 INSTANTIATE_TEST_SUITE_P(RanksExtended, TcpLoss, testing::Values(Case{2}, Case{3}, Case{5}),
                          NameOfCase);
 

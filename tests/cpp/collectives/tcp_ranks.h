@@ -14,9 +14,11 @@
 namespace hora {
 
 // Returns the options of each rank of a new group.
-inline std::vector<EndpointWaiterOptions> ConnectRanks(int size, SecurityMode security_mode) {
+inline std::vector<EndpointWaiterOptions> ConnectRanks(int size, SecurityMode security_mode,
+                                                       int threads = 1) {
   std::vector<EndpointWaiterOptions> ranks;
-  for (auto& transport : LoopbackTransports(size, security_mode)) {
+  for (auto& transport :
+       LoopbackTransports(size, security_mode, kLongTimeout, /*omits_zeros=*/true, threads)) {
     ranks.push_back({.transport = std::move(transport),
                      .rank = static_cast<int>(ranks.size()),
                      .wait = WaitPolicy::For(size, UsableCores()),
@@ -38,16 +40,16 @@ class TcpRanks final : public BackendGroup {
   using Adjust = std::function<void(EndpointWaiterOptions& options)>;
 
   explicit TcpRanks(const HostLayout& layout, SecurityMode security_mode = SecurityMode::kChecksum,
-                    const Adjust& adjust = {})
-      : options_(ConnectRanks(layout.size(), security_mode)) {
+                    const Adjust& adjust = {}, int threads = 1)
+      : options_(ConnectRanks(layout.size(), security_mode, threads)) {
     for (EndpointWaiterOptions& options : options_) {
       if (adjust) adjust(options);
       backends_.push_back(std::make_unique<NetworkBackend>(layout, options));
     }
   }
   explicit TcpRanks(int size, SecurityMode security_mode = SecurityMode::kChecksum,
-                    const Adjust& adjust = {})
-      : TcpRanks(SingleRankHosts(size), security_mode, adjust) {}
+                    const Adjust& adjust = {}, int threads = 1)
+      : TcpRanks(SingleRankHosts(size), security_mode, adjust, threads) {}
 
   int size() const override { return static_cast<int>(backends_.size()); }
   NetworkBackend& backend(int rank) override { return *backends_[static_cast<std::size_t>(rank)]; }

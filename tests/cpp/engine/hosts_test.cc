@@ -58,6 +58,24 @@ TEST_P(EngineOnHosts, ReducesSmallAndLargeTensorsRepeatedly) {
 }
 
 // CTest label: tsan-ci
+TEST(EngineWithThreads, ReducesLargeTensorsInFlightBetweenHosts) {
+  RankGroupOptions options = OnHosts({1, 1});
+  options.config.data_plane.threads = 4;
+  RunRanks(options, [](RankContext& rank) {
+    for (int round = 0; round < 3; ++round) {
+      ExpectAllreduce(rank, "blocking", 3'000'000);
+      std::vector tensors(6, std::vector<float>(600'000, static_cast<float>(rank.rank() + 1)));
+      std::vector<std::shared_ptr<Handle>> handles;
+      for (std::vector<float>& tensor : tensors) {
+        handles.push_back(rank.Allreduce(std::to_string(handles.size()), tensor));
+      }
+      for (const auto& handle : handles) ASSERT_OK(rank.Wait(handle));
+      EXPECT_TRUE(tensors == std::vector(6, std::vector<float>(600'000, 3)));
+    }
+  });
+}
+
+// CTest label: tsan-ci
 TEST_P(EngineOnHosts, RunsEveryOperation) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int size = rank.size();

@@ -16,7 +16,15 @@ TEST(ThreadCount, IsTheLowestOfAllLimits) {
   EXPECT_EQ(ThreadCount({}, {.cores = 6, .local_ranks = 2, .quota = 1.0}), 1);
 }
 
+TEST(ThreadCount, OmpThreadsDoNotLimitTheNetwork) {
+  EXPECT_EQ(ThreadCount({.omp_threads = 1}, {.cores = 6}), 1);
+  EXPECT_EQ(NetworkThreadCount({.omp_threads = 1}, {.cores = 6}), 6);
+  EXPECT_EQ(NetworkThreadCount({.omp_threads = 1}, {.cores = 6, .quota = 2.5}), 2);
+}
+
 TEST(ThreadCount, ExplicitSettingOverridesTheLimits) {
+  EXPECT_EQ(ThreadCount({.threads = 3, .omp_threads = 1}, {.cores = 2}), 3);
+  EXPECT_EQ(NetworkThreadCount({.threads = 1}, {.cores = 8}), 1);
   EXPECT_EQ(ThreadCount({.threads = 24, .max_threads = 1}, {.cores = 2, .quota = 1.0}), 24);
 }
 

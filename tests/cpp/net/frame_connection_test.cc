@@ -22,8 +22,10 @@ TEST_P(FrameConnectionTest, ReadErrorNamesAResetWhicheverCallReceivesIt) {
     ASSERT_EQ(poll(&reset, 1, 60'000), 1);
 
     if (writes_first) connection.Append({.kind = TransportFrame::Kind::kHeartbeat});
-    ASSERT_TRUE(connection.PrepareTransfer());
+    ASSERT_TRUE(connection.can_transfer());
+    connection.BeginTransfer();
     connection.Transfer();
+    connection.EndTransfer();
     EXPECT_EQ(connection.read_error().reason(), ErrorReason::kConnectionReset)
         << connection.read_error().message();
     EXPECT_TRUE(connection.is_reset());

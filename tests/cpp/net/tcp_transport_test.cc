@@ -1,6 +1,7 @@
 #include "hora/net/transport/tcp_transport.h"
 
 #include <gtest/gtest.h>
+#include <linux/filter.h>
 #include <malloc.h>
 #include <netinet/tcp.h>
 #include <poll.h>
@@ -28,6 +29,7 @@
 #include "hora/net/transport/frame.h"
 #include "support/listen_at.h"
 #include "support/loopback.h"
+#include "support/paused_page.h"
 #include "support/random_bytes.h"
 #include "support/reset_connection.h"
 #include "support/status_assertions.h"
@@ -153,7 +155,8 @@ struct Setting {
   SecurityMode control;
   SecurityMode data;
   bool shares_memory = false;
-  bool is_wide = false;  // two interfaces and two threads
+  bool is_wide = false;  // two interfaces
+  int threads = 1;       // in use from the first burst, however slow the machine is
 };
 
 // One transport per rank, all in this process.
@@ -165,7 +168,7 @@ class TcpTransportTest : public ::testing::TestWithParam<Setting> {
                 .control = GetParam().control,
                 .data = GetParam().data,
                 .refusal_timeout = milliseconds(50),
-                .striping_round_trip = {}};
+                .striping = {.round_trip = {}, .parallel_burst_bytes = 0}};
     if (GetParam().is_wide) options_.bind.push_back(*SocketAddress::Parse("127.0.0.2:0"));
   }
 
@@ -174,7 +177,7 @@ class TcpTransportTest : public ::testing::TestWithParam<Setting> {
       options_.rank = static_cast<int>(transports_.size());
       transports_.push_back(TcpTransport::Listen(options_).value());
       addresses_.push_back(transports_.back()->addresses());
-      if (GetParam().is_wide) transports_.back()->UseThreads(pool_);
+      transports_.back()->UseThreads(GetParam().threads);
     }
   }
   void Start(int size) {
@@ -226,8 +229,6 @@ class TcpTransportTest : public ::testing::TestWithParam<Setting> {
   }
 
   TcpTransportOptions options_;
-  const std::shared_ptr<ThreadPool> pool_ = std::make_shared<ThreadPool>(2);
-  const ThreadPool::IdleScope idle_{pool_.get()};
   std::vector<std::shared_ptr<TcpTransport>> transports_;
   std::vector<std::vector<SocketAddress>> addresses_;
 };
@@ -249,13 +250,26 @@ INSTANTIATE_TEST_SUITE_P(Settings, TcpTransportTest,
                          ::testing::Values(Setting{"TlsAndChecksum", SecurityMode::kTls,
                                                    SecurityMode::kChecksum}),
                          NameOfSetting);
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Threads, TcpTransportTest,
+                         ::testing::Values(Setting{.name = "Tls",
+                                                   .control = SecurityMode::kTls,
+                                                   .data = SecurityMode::kTls,
+                                                   .threads = 4},
+                                           Setting{.name = "Checksum",
+                                                   .control = SecurityMode::kTls,
+                                                   .data = SecurityMode::kChecksum,
+                                                   .threads = 4}),
+                         NameOfSetting);
 INSTANTIATE_TEST_SUITE_P(
     OtherSettings, TcpTransportTest,
     ::testing::Values(Setting{"SharedMemory", SecurityMode::kTls, SecurityMode::kChecksum, true},
                       Setting{"Wide", SecurityMode::kTls, SecurityMode::kTls, false, true}),
     NameOfSetting);
 INSTANTIATE_TEST_SUITE_P(SettingsExtended, TcpTransportTest,
-                         ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls}),
+                         ::testing::Values(Setting{"Tls", SecurityMode::kTls, SecurityMode::kTls},
+                                           Setting{"WideWithThreads", SecurityMode::kTls,
+                                                   SecurityMode::kTls, false, true, 2}),
                          NameOfSetting);
 
 // CTest label: tsan-ci
@@ -360,6 +374,7 @@ TEST_P(TcpTransportTest, ReceivedMessagesReturnTheirCredit) {
 }
 
 TEST_P(TcpTransportTest, SmallMessageOvertakesALargeTransferOfAnotherContext) {
+  options_.striping.parallel_burst_bytes = 64 * kMiB;  // further threads could finish in any order
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1), other_a(Rank(0), 2), other_b(Rank(1), 2);
   Synchronize(a, 0, b, 1);
@@ -430,6 +445,123 @@ TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
   EXPECT_TRUE(got == Bytes(got.size()));
 }
 
+// These tests pause a thread of rank 0 while it copies a chunk for rank 1.
+class PausedTransferTest : public TcpTransportTest {
+ protected:
+  PausedTransferTest() { options_.omits_zeros = false; }
+};
+
+// CTest label: tsan-ci
+INSTANTIATE_TEST_SUITE_P(Settings, PausedTransferTest,
+                         ::testing::Values(Setting{"OneThread", SecurityMode::kTls,
+                                                   SecurityMode::kTls},
+                                           Setting{"Threads", SecurityMode::kTls,
+                                                   SecurityMode::kChecksum, false, false, 4}),
+                         NameOfSetting);
+
+// CTest label: tsan-ci
+TEST_P(PausedTransferTest, HoldsUpOnlyItsConnectionAndItsCancellation) {
+  Start(3);
+  Port a(Rank(0), 1), b(Rank(1), 1), c(Rank(2), 1);
+  Synchronize(a, 0, b, 1);
+  Bytes paused = RandomBytes(kChunkBytes, 1), other = RandomBytes(3 * kMiB, 2);
+  PausedPage page(paused.data());
+  const std::jthread sender([&] {
+    a->Send(1, kTag, Over(paused), /*id=*/0);
+    a->Flush();
+  });
+  ASSERT_TRUE(page.AwaitThread());
+
+  const std::uint64_t send = a.SendBorrowed(2, kOtherTag, Over(other));
+  const std::uint64_t receive = c.Receive(0, kOtherTag);
+  // The paused thread may be the one that watches the sockets, so this one polls.
+  EXPECT_TRUE(Eventually([&] { return !Rank(0).Progress() && a.IsDone(send); }));
+  EXPECT_TRUE(c.Await(receive).payload == other);
+  a->Cancel(kOtherTag.operation);
+  EXPECT_TRUE(page.IsAwaitedBy([&] { a->Cancel(kTag.operation); }));
+}
+
+TEST_P(PausedTransferTest, SmallMessageOvertakesTheChunksOnTheStripes) {
+  Listen(2);
+  Rank(0).Begin(5, addresses_);
+  Port port(Rank(0), 1), other(Rank(0), 2);
+  std::vector<Channel> channels;
+  channels.push_back(ConnectAsRank1());
+  for (std::uint16_t stripe = 1; stripe <= 6; ++stripe) {  // a message confirms each stripe
+    channels.push_back(ConnectAsRank1(/*is_control=*/false, stripe));
+    WriteFrame(channels[0],
+               {.kind = Kind::kEager, .context = 1, .message = stripe, .value = 1, .tag = kTag});
+    WriteFrame(channels.back(), {.kind = Kind::kChunk, .length = 1, .message = stripe}, Bytes(1));
+    port.ExpectOk(port.Receive(1, kTag));
+  }
+  Bytes large = RandomBytes(4 * kMiB), small = RandomBytes(100);
+  {
+    PausedPage page(large.data());
+    const std::jthread sender([&] {
+      port->Send(1, kTag, Over(large), /*id=*/0);
+      port->Flush();
+    });
+    ASSERT_TRUE(page.AwaitThread());
+    const std::uint64_t send = other.Send(1, kTag, Over(small));
+    EXPECT_TRUE(Eventually([&] { return !Rank(0).Progress() && other.IsDone(send); }));
+    page.Resume();
+  }
+  port->Cancel(kTag.operation);
+  for (Channel& channel : channels) WriteFrame(channel, {.kind = Kind::kGoodbye});
+  Rank(0).Close(seconds(60));
+}
+
+// Makes the connections of this process lose all packets, as behind a firewall that has forgotten
+// them. With `includes_listeners`, new connections fail too, as if the peers had frozen.
+void DropPackets(bool includes_listeners) {
+  sock_filter drop = BPF_STMT(BPF_RET | BPF_K, 0);
+  const sock_fprog program{.len = 1, .filter = &drop};
+  for (int fd = 3; fd < 256; ++fd) {
+    int listens = 0;
+    socklen_t size = sizeof(listens);
+    // ThreadSanitizer would report a race with the owner's creation of the descriptor.
+    if (syscall(SYS_getsockopt, fd, SOL_SOCKET, SO_ACCEPTCONN, &listens, &size) != 0) continue;
+    if (listens ? !includes_listeners : !PeerName(fd).starts_with("127.")) continue;
+    syscall(SYS_setsockopt, fd, SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof(program));
+  }
+}
+
+// CTest label: tsan-ci
+TEST_P(TcpTransportTest, TransferSurvivesAnOutageOfItsConnections) {
+  options_.silence_warning = milliseconds(400);  // determines how often the connections are checked
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  Bytes sent = RandomBytes(6 * kMiB);
+  for (const bool has_outage : {false, true}) {
+    const std::uint64_t receive = b.Receive(0, kTag);
+    if (has_outage) DropPackets(/*includes_listeners=*/false);
+    a.ExpectOk(a.SendBorrowed(1, kTag, Over(sent)));
+    EXPECT_TRUE(b.Await(receive).payload == sent);
+    a->Cancel(kTag.operation);
+    if (!has_outage) Synchronize(b, 1, a, 0);
+  }
+}
+
+// CTest label: tsan-ci
+TEST_P(TcpTransportTest, PeerThatFreezesDuringATransferFailsIt) {
+  options_.heartbeat = seconds(1);
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  Bytes sent = RandomBytes(kEagerCredit), got(sent.size());
+  const std::uint64_t first = b.Receive(0, kTag, Over(got));
+  a.ExpectOk(a.Send(1, kTag, Over(sent)));
+  b.ExpectOk(first);
+  const std::uint64_t send = a.SendBorrowed(1, kTag, Over(sent));
+  const std::uint64_t receive = b.Receive(0, kTag, Over(got));
+  DropPackets(/*includes_listeners=*/true);
+  // The first transfer may have finished, but the second cannot.
+  const std::uint64_t lost_send = a.SendBorrowed(1, kTag, Over(sent));
+  const std::uint64_t lost_receive = b.Receive(0, kOtherTag);
+  EXPECT_EQ(a.Await(lost_send).status.code(), StatusCode::kPeerFailed);
+  EXPECT_EQ(b.Await(lost_receive).status.code(), StatusCode::kPeerFailed);
+  EXPECT_TRUE(a.IsDone(send) && b.IsDone(receive));
+}
+
 // CTest label: tsan-ci
 TEST_P(TcpTransportTest, RetiredOperationsAndClosedContextsDropTheirMessages) {
   Start(2);
@@ -478,7 +610,8 @@ TEST_P(TcpTransportTest, LongBurstOpensStripesWithinTheBudget) {
   constexpr int kRanks = 6;
   Start(kRanks);
   const std::ptrdiff_t before = CountDescriptors();
-  const int expected = 2 * (kRanks - 1 + (GetParam().shares_memory ? 0 : 24));
+  const int stripes = std::min(6 * (kRanks - 1), 24 + 4 * (GetParam().threads - 1));
+  const int expected = 2 * (kRanks - 1 + (GetParam().shares_memory ? 0 : stripes));
   Port root(Rank(0), 1);
   Bytes sent = RandomBytes(4 * kMiB);
   for (int rank = 1; rank < kRanks; ++rank) {

@@ -151,35 +151,47 @@ bool ChunkSchedule::CanAdvance() const {
   return stage.incomplete_receives == 0 && (!stage.awaits_sends || posted_sends_ == 0);
 }
 
-Status ChunkSchedule::Advance(std::size_t& work) {
-  const Stage& stage = stages_[stage_++];
-  for (; next_reduction_ < stage.reductions_end; ++next_reduction_) {
+std::size_t ChunkSchedule::BeginStage() {
+  segments_.clear();
+  sources_.clear();
+  std::size_t bytes = 0;
+  for (; next_reduction_ < stages_[stage_].reductions_end; ++next_reduction_) {
     const Reduction& reduction = reductions_[next_reduction_];
-    Run(reduction);
-    work += reduction.to.size() * (reduction.operands_end - reduction.operands_begin);
+    AddSegments(reduction);
+    bytes += reduction.to.size() * (reduction.operands_end - reduction.operands_begin);
   }
+  return bytes;
+}
+
+void ChunkSchedule::AddSegments(const Reduction& reduction) {
+  for (std::size_t offset = 0; offset < reduction.to.size(); offset += segments_.back().to.size()) {
+    std::span<std::byte> to = reduction.to.SegmentAt(offset);
+    const std::size_t begin = sources_.size();
+    for (std::size_t i = reduction.operands_begin; i < reduction.operands_end; ++i) {
+      const std::span<std::byte> from = operands_[i].SegmentAt(offset);
+      sources_.push_back(from.data());
+      to = to.first(std::min(to.size(), from.size()));
+    }
+    segments_.push_back({&reduction.spec, begin, sources_.size() - begin, to});
+  }
+}
+
+void ChunkSchedule::RunStage() const {
+  for (const Segment& segment : segments_) {
+    std::byte* const destination = segment.to.data();
+    hora::Reduce(*segment.spec, std::span(sources_).subspan(segment.sources_begin, segment.sources),
+                 {&destination, 1}, segment.to.size() / SizeOf(segment.spec->dtype));
+  }
+}
+
+Status ChunkSchedule::FinishStage() {
+  const Stage& stage = stages_[stage_++];
   if (stage.callback) {
     if (Status status = stage.callback(); !status.ok()) return status;
     Post(/*sends=*/false);
   }
   Post(/*sends=*/true);
   return Status::Ok();
-}
-
-void ChunkSchedule::Run(const Reduction& reduction) {
-  for (std::size_t offset = 0; offset < reduction.to.size();) {
-    const std::span<std::byte> to = reduction.to.SegmentAt(offset);
-    std::size_t bytes = to.size();
-    sources_.clear();
-    for (std::size_t i = reduction.operands_begin; i < reduction.operands_end; ++i) {
-      const std::span<std::byte> from = operands_[i].SegmentAt(offset);
-      sources_.push_back(from.data());
-      bytes = std::min(bytes, from.size());
-    }
-    std::byte* const destination = to.data();
-    hora::Reduce(reduction.spec, sources_, {&destination, 1}, bytes / SizeOf(reduction.spec.dtype));
-    offset += bytes;
-  }
 }
 
 void ChunkSchedule::Clear() {

@@ -54,7 +54,8 @@ class MemoryRange {
 // reductions and callback. The receives of all stages are posted at the start. A message matches a
 // receive of the stage with the same number. Peers are group ranks.
 //
-// Owns its scratch memory until Clear, after which it can be built again. Not thread-safe.
+// Owns its scratch memory until Clear, after which it can be built again. Not thread-safe, except
+// for RunStage.
 class ChunkSchedule {
  public:
   // Where and how the transfers are posted. Transfer i has the id first_id + i.
@@ -109,8 +110,13 @@ class ChunkSchedule {
   // Returns the completion's error, unless it is a mismatch of a block.
   Status Complete(std::size_t transfer, Completion& completion);
   bool CanAdvance() const;
-  // Runs the current stage and posts the sends of the next. Adds the processed bytes to `work`.
-  Status Advance(std::size_t& work);
+  // These three methods advance by one stage. BeginStage locates the memory of the copies and
+  // reductions, and returns the number of bytes that they read. RunStage runs them; other threads
+  // may meanwhile call Complete and the const methods. FinishStage posts the sends of the next
+  // stage.
+  std::size_t BeginStage();
+  void RunStage() const;
+  Status FinishStage();
   bool finished() const { return stage_ == stages_.size() && incomplete_ == 0; }
   void Clear();
 
@@ -141,6 +147,13 @@ class ChunkSchedule {
     std::size_t operands_end = 0;
     MemoryRange to;
   };
+  // A part of a Reduction whose operands and result are contiguous.
+  struct Segment {
+    const ReduceSpec* spec = nullptr;
+    std::size_t sources_begin = 0;
+    std::size_t sources = 0;
+    std::span<std::byte> to;
+  };
   struct Stage {
     std::size_t incomplete_receives = 0;
     std::size_t reductions_end = 0;
@@ -150,7 +163,7 @@ class ChunkSchedule {
 
   std::size_t Add(Kind kind, int peer, std::size_t stage, ByteStream bytes);
   void Post(bool sends);
-  void Run(const Reduction& reduction);
+  void AddSegments(const Reduction& reduction);
 
   ScratchPool& pool_;
   std::vector<ScratchPool::Buffer> scratch_;
@@ -169,7 +182,9 @@ class ChunkSchedule {
   std::size_t posted_sends_ = 0;  // that are incomplete
   Mismatch mismatch_;
   bool needs_cancel_ = false;
-  std::vector<const std::byte*> sources_;  // reused by Run
+  // Of the current stage. RunStage cannot use the call's streams, whose cursors all chunks share.
+  std::vector<Segment> segments_;
+  std::vector<const std::byte*> sources_;
 };
 
 }  // namespace hora

@@ -5,10 +5,12 @@
 #include <bit>
 #include <deque>
 #include <list>
+#include <optional>
 #include <string>
 #include <utility>
 
 #include "hora/base/check.h"
+#include "hora/base/wait_group.h"
 #include "hora/collectives/network/call_planner.h"
 #include "hora/collectives/network/rack_order.h"
 
@@ -34,6 +36,27 @@ std::uint64_t WindowsFor(int hosts) {
   const auto levels = static_cast<std::uint64_t>(std::bit_width(static_cast<unsigned>(hosts - 1)));
   return std::max<std::uint64_t>(2 * levels, 2) - 1;
 }
+
+using RunnerLock = std::unique_lock<std::mutex>;
+
+// Releases a lock, which may be null, for its lifetime. Meanwhile, the thread belongs to `group`.
+class Unlocked {
+ public:
+  explicit Unlocked(RunnerLock* lock, WaitGroup* group = nullptr) : lock_(lock), group_(group) {
+    if (group_ != nullptr) group_->Add();
+    if (lock_ != nullptr) lock_->unlock();
+  }
+  ~Unlocked() {
+    if (group_ != nullptr) group_->Done();
+    if (lock_ != nullptr) lock_->lock();
+  }
+  Unlocked(const Unlocked&) = delete;
+  Unlocked& operator=(const Unlocked&) = delete;
+
+ private:
+  RunnerLock* const lock_;
+  WaitGroup* const group_;
+};
 
 }  // namespace
 
@@ -67,20 +90,19 @@ class CollectiveRunner::State {
     has_work_.store(true, std::memory_order_relaxed);
   }
 
-  void Progress(std::vector<FinishedCall>& finished) {
+  void Progress(std::vector<FinishedCall>& finished, RunnerLock* lock) {
     if (endpoint_.has_completions()) TakeCompletions(finished);
     std::size_t work = 0;
     do {
       StartChunks(finished);
       // Messages leave before the next reduction, and the endpoint may complete sends at once.
-      endpoint_.Flush();
+      Flush(lock);
       if (endpoint_.has_completions()) TakeCompletions(finished);
       if (ready_.empty()) break;
-      AdvanceReadyChunks(work, finished);
+      AdvanceReadyChunks(work, finished, lock);
     } while (work < kProgressBytes);
-    if (work >= kProgressBytes) endpoint_.Flush();
-    has_work_.store(!ready_.empty() || (may_start_ && !waiting_.empty()),
-                    std::memory_order_relaxed);
+    Flush(lock);
+    PublishWork();
   }
 
   bool NeedsAttention() const {
@@ -123,14 +145,31 @@ class CollectiveRunner::State {
   using CallIterator = std::list<Call>::iterator;
   // A running chunk. Slots are reused, so that small calls allocate little.
   struct Slot {
+    Slot(ScratchPool& pool, std::uint64_t id) : schedule(pool), first_id(id) {}
+
     ChunkSchedule schedule;
     std::uint64_t first_id = 0;  // changes on release, which invalidates late completions
     CallIterator call;
     std::uint64_t window_bytes = 0;
     bool is_ready = false;
+    bool is_advancing = false;  // a thread has begun a stage, and will update the slot
+    WaitGroup adder;            // that thread, while it runs the stage without the lock
   };
 
   static std::uint64_t OperationOf(const Call& call) { return call.request.operation; }
+
+  void PublishWork() {
+    const bool may_start = !unstarted_.empty() || (may_start_ && !waiting_.empty());
+    has_work_.store(!ready_.empty() || may_start, std::memory_order_relaxed);
+  }
+
+  // A flush also transfers the messages of others, during which an operand would leave the cache.
+  void Flush(RunnerLock* lock) {
+    if (!std::exchange(has_posted_, false)) return;
+    PublishWork();
+    const Unlocked unlocked(lock);
+    endpoint_.Flush();
+  }
 
   void TakeCompletions(std::vector<FinishedCall>& finished) {
     completions_.clear();
@@ -179,8 +218,7 @@ class CollectiveRunner::State {
   void StartChunk(CallIterator call) {
     if (free_slots_.empty()) {
       Check(slots_.size() <= kIdFieldMask, "the number of running chunks fits in an id");
-      slots_.push_back(
-          std::make_unique<Slot>(Slot{ChunkSchedule(pool_), slots_.size() << kIdFieldBits}));
+      slots_.push_back(std::make_unique<Slot>(pool_, slots_.size() << kIdFieldBits));
       free_slots_.push_back(slots_.back().get());
     }
     Slot& slot = *free_slots_.back();
@@ -199,26 +237,46 @@ class CollectiveRunner::State {
     const MessageTag tag{call->request.operation, call->request.signature,
                          call->started_chunks++ << ChunkSchedule::kStageBits};
     slot.schedule.Start({&endpoint_, &order_.peers(), tag, slot.first_id});
+    has_posted_ = true;
     if (slot.schedule.CanAdvance()) MarkReady(slot);
   }
 
   // Returns early after a large reduction, so that its result leaves before the next one starts.
-  void AdvanceReadyChunks(std::size_t& work, std::vector<FinishedCall>& finished) {
+  void AdvanceReadyChunks(std::size_t& work, std::vector<FinishedCall>& finished,
+                          RunnerLock* lock) {
     const std::size_t limit = work + kMinChunkMessageBytes;
     while (!ready_.empty() && work < limit) {
       Slot& slot = *ready_.front();
       ready_.pop_front();
       slot.is_ready = false;
-      Status status;
-      while (status.ok() && work < limit && slot.schedule.CanAdvance()) {
-        status = slot.schedule.Advance(work);
+      std::optional<Status> status = Status::Ok();
+      while (status && status->ok() && work < limit && slot.schedule.CanAdvance()) {
+        status = Advance(slot, work, lock);
       }
-      if (status.ok()) {
+      if (!status) continue;
+      if (status->ok()) {
         Update(slot, finished);
       } else {
-        Fail(slot.call, std::move(status), -1, finished);
+        Fail(slot.call, std::move(*status), -1, finished);
       }
     }
+  }
+
+  // Runs one stage. Returns nullopt if another thread has aborted the call in the meantime.
+  std::optional<Status> Advance(Slot& slot, std::size_t& work, RunnerLock* lock) {
+    const std::uint64_t id = slot.first_id;
+    const std::size_t bytes = slot.schedule.BeginStage();
+    work += bytes;
+    slot.is_advancing = true;
+    PublishWork();
+    {
+      const Unlocked unlocked(bytes > 0 ? lock : nullptr, &slot.adder);
+      slot.schedule.RunStage();
+    }
+    if (slot.first_id != id) return std::nullopt;
+    slot.is_advancing = false;
+    has_posted_ = true;
+    return slot.schedule.FinishStage();
   }
 
   void MarkReady(Slot& slot) {
@@ -226,6 +284,7 @@ class CollectiveRunner::State {
   }
 
   void Update(Slot& slot, std::vector<FinishedCall>& finished) {
+    if (slot.is_advancing) return;
     if (slot.schedule.CanAdvance()) return MarkReady(slot);
     if (!slot.schedule.finished()) return;
     const CallIterator call = slot.call;
@@ -260,6 +319,8 @@ class CollectiveRunner::State {
   }
 
   void Release(Slot& slot) {
+    slot.adder.Wait();
+    slot.is_advancing = false;
     std::erase(slot.call->running, &slot);
     if (std::exchange(slot.is_ready, false)) std::erase(ready_, &slot);
     window_bytes_ -= std::exchange(slot.window_bytes, 0);
@@ -288,7 +349,8 @@ class CollectiveRunner::State {
   std::vector<Slot*> free_slots_;
   std::deque<Slot*> ready_;  // can advance
   std::uint64_t window_bytes_ = 0;
-  bool may_start_ = false;  // whether a chunk or call has ended since StartChunks
+  bool may_start_ = false;   // whether a chunk or call has ended since StartChunks
+  bool has_posted_ = false;  // since the last flush
 
   std::vector<Completion> completions_;
   std::uint64_t completed_transfers_ = 0;
@@ -302,7 +364,9 @@ CollectiveRunner::~CollectiveRunner() = default;
 
 void CollectiveRunner::Start(NetworkCall call) { state_->Start(std::move(call)); }
 
-void CollectiveRunner::Progress(std::vector<FinishedCall>& finished) { state_->Progress(finished); }
+void CollectiveRunner::Progress(std::vector<FinishedCall>& finished, RunnerLock* lock) {
+  state_->Progress(finished, lock);
+}
 
 bool CollectiveRunner::NeedsAttention() const { return state_->NeedsAttention(); }
 

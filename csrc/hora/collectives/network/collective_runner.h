@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <mutex>
 #include <vector>
 
 #include "hora/base/status.h"
@@ -51,13 +52,14 @@ struct FinishedCall {
   std::uint64_t peer_bytes = 0;
 };
 
-// Borrows the endpoint, and consumes all of its completions. Never blocks, and has no clock. Not
-// thread-safe. All ranks must start their calls in the same order. A call writes to an output only
-// final results, which all contributing ranks have sent with the same signature.
+// Borrows the endpoint, and consumes all of its completions. Never waits for a peer, and has no
+// clock. Threads that share a runner need a lock; see Progress. All ranks must start their calls in
+// the same order. A call writes to an output only final results, which all contributing ranks have
+// sent with the same signature.
 //
 // The order in which an element is summed depends only on the layout and the racks, not on the size
 // of the call, the element's position or the algorithm. Results are therefore independent of
-// fusion.
+// fusion and of threads.
 class CollectiveRunner {
  public:
   CollectiveRunner(Endpoint& endpoint, const NetworkGroup& group);
@@ -67,10 +69,13 @@ class CollectiveRunner {
   // leave before the next Progress.
   void Start(NetworkCall call);
   // Does a bounded amount of work, flushes the endpoint and appends the calls that have finished.
-  void Progress(std::vector<FinishedCall>& finished);
+  // Releases `lock`, which then also guards `finished`, while it adds or transfers data. Other
+  // threads may meanwhile call any method but the destructor.
+  void Progress(std::vector<FinishedCall>& finished, std::unique_lock<std::mutex>* lock = nullptr);
   // Returns whether Progress has work to do. Thread-safe.
   bool NeedsAttention() const;
   // Ends a call without a FinishedCall. The operation may be started again with another signature.
+  // Waits for the threads that are adding a chunk of the call.
   void Cancel(std::uint64_t operation);
 
   // Returns the group ranks with which a call has incomplete transfers, for error messages.

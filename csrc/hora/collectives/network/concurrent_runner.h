@@ -7,18 +7,19 @@
 #include <functional>
 #include <memory>
 #include <optional>
-#include <thread>
 #include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/mutex.h"
+#include "hora/base/wait_group.h"
 #include "hora/collectives/network/collective_runner.h"
 #include "hora/net/transport/transport.h"
 
 namespace hora {
 
 // The thread that completes a message, usually the transport's, also reduces it and posts the next
-// messages. The owner thus wakes once per call instead of once per message.
+// messages. The owner thus wakes once per call instead of once per message. Several threads may
+// do that at the same time, because the lock is released for reductions and transfers.
 //
 // Owns the endpoint and the runner. The methods behave like those of CollectiveRunner and Endpoint,
 // and only one thread at a time may call them. They may wait for one bounded step of another
@@ -46,11 +47,12 @@ class ConcurrentRunner {
  private:
   class Access;
 
-  void Step() HORA_REQUIRES(mutex_);
+  void Step(Access& access) HORA_REQUIRES(mutex_);
   bool AdvanceInCallback();  // returns whether the owner is needed
 
   Mutex mutex_;
-  std::atomic<std::thread::id> holder_;  // of mutex_; the endpoint's callback may run inside a step
+  WaitGroup callbacks_;  // those that use runner_
+  bool is_closing_ HORA_GUARDED_BY(mutex_) = false;
   std::vector<FinishedCall> finished_ HORA_GUARDED_BY(mutex_);
   std::exception_ptr exception_ HORA_GUARDED_BY(mutex_);
   std::uint64_t seen_transfers_ HORA_GUARDED_BY(mutex_) = 0;

@@ -50,6 +50,7 @@ void FrameConnection::Attach(Channel channel, bool resumes) {
 
 // The peer sends an incomplete payload again, because its checksum has not been verified.
 void FrameConnection::Detach() {
+  EndTransfer();
   if (channel_) channel_->ResetOnClose();
   channel_.reset();
   resume_frame_.Drop(resume_frame_.held().size());
@@ -75,7 +76,9 @@ Status FrameConnection::HandlePosition(const TransportFrame& frame) {
   return InvalidFrame(frame, "a position that is out of range");
 }
 
+// epoll repeats an event that a transfer has left unhandled.
 void FrameConnection::HandleEvents(std::uint32_t epoll_events) {
+  if (is_transferring_) return;
   if ((epoll_events & (EPOLLIN | EPOLLERR | EPOLLHUP)) != 0) is_readable_ = true;
   if ((epoll_events & (EPOLLOUT | EPOLLERR | EPOLLHUP)) != 0) is_blocked_ = false;
 }
@@ -89,69 +92,106 @@ bool FrameConnection::can_write() const {
   return is_writable() && (sends_log || needs_flush_ || !resume_frame_.empty());
 }
 
-bool FrameConnection::PrepareTransfer() {
-  direct_in_ = {};
-  buffered_limit_ = 0;
-  const bool reads = is_reading() && is_readable_;
-  if (reads && reads_payload() && payload_.left > 0) {
-    buffered_limit_ = payload_.is_wanted() ? payload_.BytesBeforeLongSegment() : payload_.left;
-    if (buffered_limit_ == 0) {
-      const auto [offset, bytes] = payload_.run;
-      direct_in_ = payload_.message->into.FirstSegment(payload_.offset + offset, bytes);
-    }
-  }
-  return reads || can_write();
-}
-
 bool FrameConnection::is_bulk() const {
-  return !direct_in_.empty() || (can_write() && log_.unsent() >= kMinDirectBytes);
+  return (can_read() && reads_payload()) || (can_write() && log_.unsent() >= kMinDirectBytes);
 }
 
-void FrameConnection::Transfer() {
-  transferred_ = 0;
+void FrameConnection::BeginTransfer() {
+  BeginWriting();
+  BeginReading();
+  is_transferring_ = true;
+  io_.Add();
+}
+
+void FrameConnection::BeginWriting() {
+  writing_.is_due = can_write();
+  writing_.segments.clear();
+  writing_.bytes = 0;
+  if (!writing_.is_due) return;
+  if (!resume_frame_.empty()) writing_.segments.push_back(resume_frame_.held());
+  if (!awaits_resume_) log_.ListUnsent(writing_.segments);
+}
+
+void FrameConnection::BeginReading() {
+  reading_ = {.is_due = can_read()};
+  if (!reading_.is_due) return;
+  reading_.into = in_.Room();
+  reading_.expects_headers = !reads_payload() || payload_.left == 0;
+  if (reading_.expects_headers) return;
+  const std::size_t buffered =
+      payload_.is_wanted() ? payload_.BytesBeforeLongSegment() : payload_.left;
+  if (buffered > 0) {
+    reading_.into = reading_.into.first(std::min(reading_.into.size(), buffered));
+    return;
+  }
+  IncomingMessage& message = *payload_.message;
+  const std::size_t offset = payload_.offset + payload_.run.offset;
+  reading_.into = message.into.FirstSegment(offset, payload_.run.bytes);
+  reading_.owner = &message;
+  // Another thread may redirect the message between Transfer and EndTransfer.
+  message.Extend(offset + reading_.into.size());
+  message.writers.Add();
+}
+
+std::size_t FrameConnection::Transfer() noexcept {
+  MakeCopies();
+  if (writing_.is_due) {
+    writing_.is_flushed = Write();
+    // Reading reports the failure, after the frames that the peer sent before it.
+    if (!writing_.is_flushed) shutdown(channel_->fd(), SHUT_RDWR);
+  }
+  // A long record after a header is its payload, which can then go directly to its destination.
+  if (reading_.is_due) {
+    reading_.bytes =
+        channel_->Read(reading_.into, /*stops_at_long_record=*/reading_.expects_headers);
+  }
+  const std::size_t bytes = writing_.bytes + reading_.bytes.value_or(0);
+  if (reading_.owner != nullptr) reading_.owner->writers.Done();
+  io_.Done();
+  return bytes;
+}
+
+void FrameConnection::MakeCopies() {
   for (const auto& [from, to] : copies_) std::memcpy(to, from.data(), from.size());
   copies_.clear();
-  if (can_write()) {
-    const Result<bool> is_written = Write();
-    needs_flush_ = is_blocked_ = is_written && !*is_written;
-    if (!is_written) {
-      // Reading reports the failure, after the frames that the peer sent before it.
-      write_error_ = is_written.error();
-      shutdown(channel_->fd(), SHUT_RDWR);
-    }
-  }
-  if (is_reading_ && is_readable_) Read();
 }
 
 Result<bool> FrameConnection::Write() {
-  while (!resume_frame_.empty()) {
-    const Result<std::size_t> taken = channel_->Write(resume_frame_.held());
-    if (!taken) return Fail(taken.error());
-    if (*taken == 0) return false;
-    resume_frame_.Drop(*taken);
-  }
-  while (log_.unsent() > 0 && !awaits_resume_) {
-    const std::span<const std::byte> bytes = log_.NextUnsent();
-    const Result<std::size_t> taken = channel_->Write(bytes, bytes.size() < log_.unsent());
-    if (!taken) return Fail(taken.error());
-    if (*taken == 0) return false;
-    transferred_ += *taken;
-    log_.MarkSent(*taken);
+  for (std::span<const std::byte>& segment : writing_.segments) {
+    const bool continues = &segment != &writing_.segments.back();
+    while (!segment.empty()) {
+      const Result<std::size_t> taken = channel_->Write(segment, continues);
+      if (!taken) return Fail(taken.error());
+      if (*taken == 0) return false;
+      writing_.bytes += *taken;
+      segment = segment.subspan(*taken);
+    }
   }
   return channel_->Flush();
 }
 
-void FrameConnection::Read() {
-  std::span<std::byte> into = direct_in_.empty() ? in_.Room() : direct_in_;
-  if (buffered_limit_ > 0) into = into.first(std::min(into.size(), buffered_limit_));
-  if (into.empty()) {
+void FrameConnection::EndTransfer() {
+  if (!std::exchange(is_transferring_, false)) return;
+  io_.Wait();
+  if (writing_.is_due) EndWriting();
+  if (reading_.is_due) EndReading();
+}
+
+void FrameConnection::EndWriting() {
+  const std::size_t resume_bytes = std::min(writing_.bytes, resume_frame_.held().size());
+  resume_frame_.Drop(resume_bytes);
+  log_.MarkSent(writing_.bytes - resume_bytes);
+  needs_flush_ = is_blocked_ = writing_.is_flushed && !*writing_.is_flushed;
+  if (!writing_.is_flushed) write_error_ = writing_.is_flushed.error();
+}
+
+void FrameConnection::EndReading() {
+  const Result<std::size_t>& got = reading_.bytes;
+  if (reading_.into.empty()) {
     read_error_ = Error(StatusCode::kPeerFailed, "{}: received frames in an oversized record",
                         channel_->peer_name());
     return;
   }
-  // A long record after a header is its payload, which can then go directly to its destination.
-  const bool reads_headers = direct_in_.empty() && buffered_limit_ == 0;
-  const Result<std::size_t> got = channel_->Read(into, /*stops_at_long_record=*/reads_headers);
   if (!got) {
     // The kernel reports a reset once. If a write has received it, a read sees an orderly close.
     read_error_ =
@@ -164,19 +204,18 @@ void FrameConnection::Read() {
     }
     return;
   }
-  if (direct_in_.empty()) {
+  if (reading_.owner == nullptr) {
     in_.Add(*got);
   } else {
-    direct_received_ = *got;
+    SkipPayload(*got);
   }
-  transferred_ += *got;
   has_received_ |= *got > 0;
-  is_readable_ = *got == into.size() || channel_->HasUnread();
+  is_readable_ = *got == reading_.into.size() || channel_->HasUnread();
 }
 
-// The copies wait for Transfer, which may run in parallel with that of other connections.
+// The copies wait for Transfer, which needs no lock.
 void FrameConnection::AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros) {
-  AcknowledgeIfDue(/*is_idle_time=*/true);
+  AcknowledgeIfDue(/*is_eager=*/true);
   OutgoingMessage& message = *chunk.message;
   Append(ChunkFrame(message.number, chunk.offset, zeros));
   // Consecutive segments that are not borrowed share one space in the log.
@@ -202,13 +241,24 @@ void FrameConnection::AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros) 
   chunk_ = std::move(chunk);
 }
 
+// A call that ends normally has sent all of its bytes, so it waits for no transfer.
+void FrameConnection::CopyBorrowed(const TransportContext& context,
+                                   std::optional<std::uint64_t> operation) {
+  const bool sends_chunk = has_chunk() && chunk_.message->BelongsTo(context, operation);
+  if (sends_chunk || log_.HasUnsentBorrowed(context.id, operation)) {
+    io_.Wait();
+    MakeCopies();
+  }
+  log_.CopyBorrowed(context.id, operation);
+}
+
 std::optional<OutgoingChunk> FrameConnection::TakeSentChunk() {
-  if (chunk_.message == nullptr || has_output()) return std::nullopt;
+  if (!has_chunk() || has_output()) return std::nullopt;
   return std::exchange(chunk_, {});
 }
 
-void FrameConnection::AcknowledgeIfDue(bool is_idle_time) {
-  const bool is_cheap = is_idle_time || log_.unsent() > 0;
+void FrameConnection::AcknowledgeIfDue(bool is_eager) {
+  const bool is_cheap = is_eager || log_.unsent() > 0;
   const std::uint64_t due = is_cheap ? kSharedAcknowledgmentBytes : kSeparateAcknowledgmentBytes;
   if (processed_ - acknowledged_ < due) return;
   acknowledged_ = processed_;
@@ -267,7 +317,6 @@ void FrameConnection::SkipPayload(std::size_t bytes) {
 
 void FrameConnection::AdvancePayload(MessageReceiver& receiver) {
   if (!reads_payload()) return;
-  SkipPayload(std::exchange(direct_received_, 0));
   while (payload_.left > 0 && !in_.empty()) {
     const auto buffered = in_.held().first(std::min(in_.held().size(), payload_.run.bytes));
     if (payload_.is_wanted()) {

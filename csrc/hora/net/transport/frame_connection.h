@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "hora/base/wait_group.h"
 #include "hora/net/secure/channel.h"
 #include "hora/net/socket/fixed_buffer.h"
 #include "hora/net/transport/frame.h"
@@ -23,12 +24,18 @@ namespace hora {
 // replaces another begins with a kResume frame in each direction, from whose position the other end
 // sends its log again. No frame is therefore lost or processed twice.
 //
-// Long segments of a payload move directly between the caller's memory and the channel. No call
-// blocks. Not thread-safe, but Transfer uses nothing that another connection uses, so several can
-// transfer at the same time.
+// Long segments of a payload move directly between the caller's memory and the channel.
+//
+// The transport's lock guards the connection, except during Transfer, which does the I/O and the
+// cryptography. Transfer uses only the channel and the memory that BeginTransfer has selected, so
+// other threads may meanwhile call every method that is not marked otherwise. No call waits for the
+// peer, but those that need the channel or that memory wait for Transfer.
 class FrameConnection {
  public:
   explicit FrameConnection(BlockPool& pool) : log_(pool) {}
+  ~FrameConnection() { io_.Wait(); }
+  FrameConnection(const FrameConnection&) = delete;
+  FrameConnection& operator=(const FrameConnection&) = delete;
 
   // Discards the previous channel. Both ends must pass the same `resumes`, which may be false only
   // for the first channel of each.
@@ -36,45 +43,62 @@ class FrameConnection {
   void Detach();
   const Channel* channel() const { return channel_ ? &*channel_ : nullptr; }
   bool awaits_resume() const { return awaits_resume_; }
-  // Handles kAcknowledge and kResume. An error means that the peer has violated the protocol.
-  Status HandlePosition(const TransportFrame& frame);
 
   void HandleEvents(std::uint32_t epoll_events);
   std::uint32_t WantedEvents() const;
-  // Selects the memory for Transfer. Returns false if Transfer would do nothing.
-  bool PrepareTransfer();
-  bool is_bulk() const;  // once prepared
-  void Transfer();
-  std::size_t transferred() const { return transferred_; }  // by the last Transfer
+
+  // One transfer writes the unsent output, and reads once.
+  bool can_transfer() const { return !is_transferring_ && (can_read() || can_write()); }
+  bool is_bulk() const;  // whether the next transfer moves a payload
+  void BeginTransfer();  // requires can_transfer()
+  // Returns the number of bytes that it has moved. Call once after BeginTransfer, with or without
+  // the lock. The connection may be destroyed as soon as is_io_done() is true.
+  std::size_t Transfer() noexcept;
+  bool is_io_done() const { return io_.is_done(); }
+  // Waits for Transfer, and applies its results, if a transfer has begun. Any thread may call it,
+  // and must then process the input before it releases the lock.
+  void EndTransfer();
+  bool is_transferring() const { return is_transferring_; }  // until EndTransfer
 
   // Output. Chunks and announcements may be added only to an idle connection, with a chunk last.
   bool is_writable() const { return channel_ && !is_blocked_ && write_error_.ok(); }
   bool has_output() const { return log_.unsent() > 0 || needs_flush_ || awaits_resume_; }
-  bool is_idle() const { return is_writable() && !has_output() && chunk_.message == nullptr; }
+  bool is_blocked() const { return is_blocked_; }  // whether the socket is full
+  bool has_chunk() const { return chunk_.message != nullptr; }
+  bool is_idle() const {
+    return is_writable() && !is_transferring_ && !has_output() && !has_chunk();
+  }
   ReplayLog& out() { return log_; }
   void Append(const TransportFrame& frame) { log_.Append(frame); }
-  // The chunk's memory must stay valid until the next Transfer. If its message allows borrowing, it
-  // must stay valid until ReplayLog::CopyBorrowed.
+  // The chunk's memory must stay valid until it has been sent, or until CopyBorrowed. If its
+  // message allows borrowing, it must stay valid until CopyBorrowed.
   void AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros);
+  // Stops using the memory of the sends of `operation`, or of all sends of the context. Call before
+  // MessageSender::Cancel.
+  void CopyBorrowed(const TransportContext& context, std::optional<std::uint64_t> operation);
   // Returns the last chunk once the kernel has all of it.
   std::optional<OutgoingChunk> TakeSentChunk();
   // Appends a kAcknowledge frame if the peer holds enough memory for that to pay off. The limit is
-  // lower if the frame shares a packet with other output, or if `is_idle_time` is set.
-  void AcknowledgeIfDue(bool is_idle_time = false);
+  // lower if the frame shares a packet with other output, or if `is_eager` is set.
+  void AcknowledgeIfDue(bool is_eager = false);
 
-  // Input.
+  bool TakeHasReceived() { return std::exchange(has_received_, false); }
+  bool reads_payload() const { return payload_.is_expected() && !awaits_resume_; }
+
+  // Input. These methods require that the connection is not transferring.
   const Status& read_error() const { return read_error_; }
   // Returns whether the network has caused the read error, and not the peer or corrupted data.
   bool is_reset() const { return read_error_.reason() == ErrorReason::kConnectionReset; }
   // Returns whether the read error may come from borrowed memory that has changed between the
   // peer's checksum and its send. A new channel then delivers the payload from a copy.
   bool needs_copy() const { return borrows_ && channel_->HasChecksumError(); }
-  bool TakeHasReceived() { return std::exchange(has_received_, false); }
   bool is_reading() const { return channel_ && is_reading_; }
   void SetReading(bool is_reading);
   // Returns the next header if it has arrived, and no payload precedes it.
   std::optional<std::span<const std::byte, kFrameHeaderBytes>> PeekHeader() const;
   void DropHeader();
+  // Handles kAcknowledge and kResume. An error means that the peer has violated the protocol.
+  Status HandlePosition(const TransportFrame& frame);
   // Declares that the payload of a kChunk frame for `message` follows. A null message discards it.
   void ExpectPayload(std::shared_ptr<IncomingMessage> message, const TransportFrame& chunk);
   // Stores the payload that has arrived, and reports it to `receiver` once it is complete.
@@ -103,14 +127,39 @@ class FrameConnection {
     std::byte* to = nullptr;
   };
 
+  // The arguments and results of the two halves of a Transfer.
+  struct Writing {
+    bool is_due = false;
+    std::vector<std::span<const std::byte>> segments;
+    std::size_t bytes = 0;
+    Result<bool> is_flushed = true;
+  };
+  struct Reading {
+    bool is_due = false;
+    std::span<std::byte> into{};
+    IncomingMessage* owner = nullptr;  // of `into`; null if `into` is a part of in_
+    bool expects_headers = false;
+    Result<std::size_t> bytes = 0;
+  };
+
+  bool can_read() const { return is_reading() && is_readable_; }
   bool can_write() const;
-  bool reads_payload() const { return payload_.is_expected() && !awaits_resume_; }
+  void BeginWriting();
+  void BeginReading();
+  void MakeCopies();
   Result<bool> Write();  // returns false if the socket is full
-  void Read();
+  void EndWriting();
+  void EndReading();
   void SkipPayload(std::size_t bytes);
 
+  // While io_ is not done, only Transfer uses writing_, reading_, copies_ and the channel's
+  // records.
+  WaitGroup io_;
+  Writing writing_;
+  Reading reading_;
+  bool is_transferring_ = false;
+
   std::optional<Channel> channel_;
-  std::size_t transferred_ = 0;
   bool awaits_resume_ = false;
   bool borrows_ = false;  // equal at both ends of a channel
 
@@ -123,9 +172,6 @@ class FrameConnection {
   Status write_error_;
 
   FixedBuffer in_{kFrameBufferBytes + kFrameHeaderBytes};
-  std::span<std::byte> direct_in_;  // replaces in_ for one Transfer
-  std::size_t buffered_limit_ = 0;  // bytes of a payload that this Transfer may read into in_
-  std::size_t direct_received_ = 0;
   Payload payload_;
   std::uint64_t processed_ = 0;     // a position in the peer's log
   std::uint64_t acknowledged_ = 0;  // the last one that this end has reported

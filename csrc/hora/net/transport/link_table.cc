@@ -1,8 +1,7 @@
 #include "hora/net/transport/link_table.h"
 
-#include <sys/epoll.h>
-
 #include <algorithm>
+#include <ranges>
 #include <utility>
 
 #include "hora/base/check.h"
@@ -12,10 +11,9 @@
 namespace hora {
 namespace {
 
-// These limit one call of Transfer, and thus the time for which other threads wait for the lock.
-constexpr int kMaxTransferRounds = 8;
-constexpr std::size_t kMaxTransferBytes = 512u << 10;
-constexpr int kMaxDrainRounds = 4096;  // a peer that has failed may still be sending
+// Each further thread has a stripe to the peers of the lowest levels of a tree, which get most
+// bytes.
+constexpr int kStripesPerThread = 4;
 constexpr Duration kMinHeartbeatPeriod = std::chrono::milliseconds(1);
 
 Status ClosedTransportError() {
@@ -37,8 +35,14 @@ LinkTable::LinkTable(const TcpTransportOptions& options, UniqueFd epoll)
       resources_{.rank = options.rank,
                  .epoll = std::move(epoll),
                  .settings = {.heartbeat_timeout = options.heartbeat,
-                              .striping_round_trip = options.striping_round_trip,
+                              .striping = options.striping,
                               .omits_zeros = options.omits_zeros}} {}
+
+void LinkTable::UseThreads(int count) {
+  Check(count >= 1 && resources_.settings.threads == 1, "UseThreads is called once");
+  resources_.settings.threads = static_cast<std::size_t>(count);
+  resources_.free_stripes += kStripesPerThread * (count - 1);
+}
 
 void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
                              std::vector<std::string> hosts_by_rank) {
@@ -170,7 +174,7 @@ void LinkTable::Watch(TransportContext& context, int peer) {
 // product, here twice that of 100 Gbit/s.
 std::uint64_t LinkTable::WindowBytes() const {
   constexpr std::uint64_t kChunksInFlight = 3, kBytesPerNanosecond = 25;
-  const auto threads = static_cast<std::size_t>(pool_ == nullptr ? 1 : pool_->size());
+  const std::size_t threads = resources_.settings.threads;
   const auto round_trip_ns = static_cast<std::uint64_t>(resources_.round_trip.count());
   return std::max(kChunksInFlight * kChunkBytes * std::max(threads, interfaces_),
                   round_trip_ns * kBytesPerNanosecond);
@@ -199,55 +203,54 @@ void LinkTable::HandleConnections(Connector::Results results) {
   }
 }
 
-void LinkTable::HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events) {
+void LinkTable::HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events, bool mutes) {
   PeerLink& link = LinkTo(key.peer, key.plane);
   link.HandleEvents(key.stripe, epoll_events);
+  if (mutes) link.MuteIfTransferring(key.stripe);
   Activate(link);
 }
 
-bool LinkTable::Transfer() {
-  const int threads = pool_ == nullptr ? 1 : pool_->available();
-  std::size_t bytes = 0;
-  for (int round = 0; round < kMaxTransferRounds && bytes < kMaxTransferBytes; ++round) {
-    ready_.clear();
-    std::erase_if(active_, [&](PeerLink* link) {
-      const std::size_t before = ready_.size();
-      link->Prepare(threads, ready_);
-      const bool must_end = !link->outcome().ok() && !link->has_ended();
-      const bool is_active = ready_.size() > before || must_end;
-      EntryOf(link->peer(), link->plane()).is_active = is_active;
-      return !is_active;
-    });
-    if (active_.empty()) break;
-    bytes += TransferReady(threads);
-    const bool is_bulk =
-        bytes > kFrameBufferBytes || std::ranges::any_of(ready_, &FrameConnection::is_bulk);
-    for (PeerLink* const link : active_) link->Finish();
-    for (PeerLink* const link : active_) Settle(*link);
-    // The owner of a completion may post the receive for the next chunk, which would otherwise be
-    // stored as an early message and copied. It also finds the completed chunk in the cache.
-    if (is_bulk && resources_.contexts.has_callbacks()) break;
+void LinkTable::PrepareLinks() {
+  for (PeerLink* const link : active_) {
+    EntryOf(link->peer(), link->plane()).is_active = false;
+    link->Prepare(ready_);
+    Settle(*link);
   }
-  return bytes > 0;
+  active_.clear();
 }
 
-std::size_t LinkTable::TransferReady(int threads) {
-  // Waking a helper costs more than a short transfer.
-  const auto large = threads == 1 ? 0 : std::ranges::count_if(ready_, &FrameConnection::is_bulk);
-  const int tasks = std::min(threads, static_cast<int>(large));
-  if (tasks > 1) {
-    std::ranges::stable_partition(ready_, &FrameConnection::is_bulk);
-    pool_->Run(tasks, [&](int task) {
-      for (auto i = static_cast<std::size_t>(task); i < ready_.size(); i += tasks) {
-        ready_[i]->Transfer();
-      }
-    });
-  } else {
-    for (FrameConnection* const connection : ready_) connection->Transfer();
+std::optional<LinkTable::Transfer> LinkTable::BeginTransfer() {
+  PrepareLinks();
+  while (!ready_.empty()) {
+    const auto [link, stripe] = ready_.front();
+    ready_.pop_front();
+    FrameConnection* const connection = link->TakeReady(stripe);
+    if (connection == nullptr) continue;
+    const bool is_bulk = connection->is_bulk();
+    connection->BeginTransfer();
+    return Transfer{link, connection, is_bulk};
   }
-  std::size_t bytes = 0;
-  for (const FrameConnection* const connection : ready_) bytes += connection->transferred();
-  return bytes;
+  busy_bytes_ = 0;
+  return std::nullopt;
+}
+
+// On a slow link, a thread soon finds every socket empty or full. One that moves a burst in each
+// direction without that pause limits the throughput.
+void LinkTable::EndTransfer(const Transfer& transfer, std::size_t bytes) {
+  const LinkResources::Settings& settings = resources_.settings;
+  busy_bytes_ += bytes;
+  is_parallel_ |= settings.threads > 1 && busy_bytes_ >= 2 * settings.striping.parallel_burst_bytes;
+  transfer.link->Finish();
+  Settle(*transfer.link);
+  Activate(*transfer.link);
+}
+
+int LinkTable::CountWaitingTransfers() const {
+  if (!is_parallel_) return 0;
+  // The queue may hold a connection to every rank, and each woken thread counts again.
+  const auto first = ready_ | std::views::take(2 * resources_.settings.threads);
+  const auto is_bulk = [](const PeerLink::Ready& each) { return each.link->IsBulk(each.stripe); };
+  return static_cast<int>(std::ranges::count_if(first, is_bulk));
 }
 
 void LinkTable::Settle(PeerLink& link) {
@@ -261,22 +264,10 @@ void LinkTable::Settle(PeerLink& link) {
   if (sibling != nullptr && sibling->is_unused()) sibling->End(outcome);
 }
 
-// Reads what has already arrived on any connection of the link.
-void LinkTable::Drain(PeerLink& link) {
-  link.HandleEvents(EPOLLIN);
-  for (int round = 0; round < kMaxDrainRounds; ++round) {
-    ready_.clear();
-    link.Prepare(/*threads=*/1, ready_);
-    if (ready_.empty()) return;
-    TransferReady(/*threads=*/1);
-    link.Finish();
-  }
-}
-
 void LinkTable::FailPeer(PeerLink& link, Status cause) {
   PeerLink* const sibling = SiblingOf(link);
-  Drain(link);
-  if (sibling != nullptr) Drain(*sibling);
+  link.Drain();
+  if (sibling != nullptr) sibling->Drain();
   if (link.has_heard_goodbye() || (sibling != nullptr && sibling->has_heard_goodbye())) {
     cause = link.ShutDownError();
   }
@@ -318,7 +309,7 @@ bool LinkTable::HasResponded(PeerLink& link) {
   }
   if (!has_received) {
     // A thread that has promised to poll may not have read the socket yet.
-    Drain(link);
+    link.Drain();
     Activate(link);
     has_received = link.TakeHasReceived();
   }

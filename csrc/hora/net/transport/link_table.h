@@ -1,31 +1,39 @@
-// The links of a TcpTransport, and the rounds of I/O over them.
+// The links of a TcpTransport, and the queue of their connections that can transfer.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/base/thread_pool.h"
 #include "hora/net/transport/peer_link.h"
 #include "hora/net/transport/silence_detector.h"
 #include "hora/net/transport/tcp_transport.h"
 
 namespace hora {
 
-// Owns the links, which it creates on first use, and the contexts. No call blocks. The transport's
-// lock guards the table.
+// Owns the links, which it creates on first use, and the contexts. No call waits for a peer. The
+// transport's lock guards the table.
 class LinkTable {
  public:
+  // A transfer that has begun. Its thread calls connection->Transfer() without the lock.
+  struct Transfer {
+    PeerLink* link = nullptr;
+    FrameConnection* connection = nullptr;
+    bool is_bulk = false;
+  };
+
   LinkTable(const TcpTransportOptions& options, UniqueFd epoll);
 
   LinkResources& resources() { return resources_; }
   void SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
                     std::vector<std::string> hosts_by_rank);
   void EndStartup() { redials_ = !limits_.has_timeout(); }
-  void UseThreads(std::shared_ptr<ThreadPool> pool) { pool_ = std::move(pool); }
+  void UseThreads(int count);
 
   // These methods implement those of Endpoint.
   TransportContext& OpenContext(EndpointOptions options);
@@ -43,11 +51,21 @@ class LinkTable {
   void OpenSentinel(int peer) { Connect(peer, control_plane_).DialSentinel(); }
 
   void HandleConnections(Connector::Results results);
-  void HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events);
-  // Returns whether Transfer has work that epoll will not report.
-  bool has_work() const { return !active_.empty(); }
-  // Moves a bounded amount of data, and returns whether there was any.
-  bool Transfer();
+  // A thread that waits for the next events must set `mutes`, or a connection that another thread
+  // is using would wake it again and again.
+  void HandleEvents(const ConnectionKey& key, std::uint32_t epoll_events, bool mutes = false);
+  // Returns whether BeginTransfer has work that epoll will not report.
+  bool has_work() const { return !active_.empty() || !ready_.empty(); }
+  // Begins the transfer of the next connection that has work and no thread, if there is one.
+  // Until it has run the transfer, the caller may use only the const methods.
+  std::optional<Transfer> BeginTransfer();
+  void EndTransfer(const Transfer& transfer, std::size_t bytes);
+  std::size_t ready_connections() const { return ready_.size(); }
+  // Returns whether one thread has proved too slow for the network.
+  bool is_parallel() const { return is_parallel_; }
+  // Returns how many further threads could begin a long transfer now; zero unless is_parallel().
+  int CountWaitingTransfers() const;
+  void PrepareLinks();  // queues the connections that have got work
 
   Duration HeartbeatPeriod() const;  // zero if no heartbeats are needed
   // Sends the heartbeats, replaces stalled connections, and warns about or fails silent peers.
@@ -77,9 +95,7 @@ class LinkTable {
   PeerLink& Connect(int peer, Plane plane);
   PeerLink* SiblingOf(const PeerLink& link);  // the link to the same peer on the other plane
   void Activate(PeerLink& link);
-  std::size_t TransferReady(int threads);
   void Settle(PeerLink& link);
-  void Drain(PeerLink& link);
   void FailPeer(PeerLink& link, Status cause);
   bool HasResponded(PeerLink& link);
   void CheckSilence(PeerLink& link);
@@ -89,13 +105,14 @@ class LinkTable {
   const std::size_t interfaces_;
   const SilenceLimits limits_;
   LinkResources resources_;
-  std::shared_ptr<ThreadPool> pool_;
   std::vector<PeerAddress> addresses_;
   std::vector<std::string> hosts_;  // by rank; may be empty
   std::vector<Entry> entries_;      // by peer and plane
   std::vector<PeerLink*> links_;    // those that exist
-  std::vector<PeerLink*> active_;   // those that may be able to transfer
-  std::vector<FrameConnection*> ready_;
+  std::vector<PeerLink*> active_;   // those that have changed since their last Prepare
+  std::deque<PeerLink::Ready> ready_;
+  std::size_t busy_bytes_ = 0;  // transferred since the queue was last empty
+  bool is_parallel_ = false;
   bool redials_ = false;  // a dial that times out starts again
   bool is_closing_ = false;
 };

@@ -17,12 +17,18 @@ ByteStream StreamOver(std::byte* bytes, std::size_t size) {
 
 // Moves the bytes that have arrived to `into`, where the others will arrive too.
 void Redirect(IncomingMessage& message, ByteStream into) {
+  message.writers.Wait();
   std::size_t offset = 0;
   message.into.ForEachSegment(0, message.extent, [&](std::span<const std::byte> segment) {
     into.Scatter(offset, segment);
     offset += segment.size();
   });
   message.into = std::move(into);
+}
+
+void RedirectToReceive(IncomingMessage& message) {
+  Redirect(message, std::move(message.receive->into));
+  message.storage.reset();
 }
 
 }  // namespace
@@ -64,8 +70,8 @@ void MessageReceiver::Match(Queue& queue, IncomingMessage& message, PostedReceiv
     return Finish(message, Error(StatusCode::kMismatch, "expected a message of {} bytes, got {}",
                                  matched.into.size(), message.size()));
   }
-  Redirect(message, std::move(matched.into));
-  message.storage.reset();
+  // Waiting for a transfer would hold up all connections. EndChunk redirects the message instead.
+  if (message.writers.is_done()) RedirectToReceive(message);
   if (message.received == message.size()) return Finish(message, Status::Ok());
   RequestPayload(message);
 }
@@ -74,8 +80,10 @@ void MessageReceiver::Keep(Queue& queue, const MessagePtr& message, bool is_olde
   // The sender may have lacked only the credit that is on its way back.
   if (queue.stored + CreditFor(message->size()) <= kEagerCredit) RequestPayload(*message);
   if (!message->awaits_ready) {
-    message->storage = std::make_unique_for_overwrite<std::byte[]>(message->size());
-    Redirect(*message, StreamOver(message->storage.get(), message->size()));
+    if (message->storage == nullptr) {
+      message->storage = std::make_unique_for_overwrite<std::byte[]>(message->size());
+      Redirect(*message, StreamOver(message->storage.get(), message->size()));
+    }
     queue.stored += CreditFor(message->size());
   }
   message->receive.reset();
@@ -112,6 +120,7 @@ void MessageReceiver::ReturnCredit(Queue& queue, IncomingMessage& message) {
 }
 
 void MessageReceiver::Finish(IncomingMessage& message, Status status) {
+  message.writers.Wait();
   Completion completion{.id = message.receive->id,
                         .peer = peer_,
                         .status = std::move(status),
@@ -123,6 +132,7 @@ void MessageReceiver::Finish(IncomingMessage& message, Status status) {
 
 // The caller holds a reference to the message.
 void MessageReceiver::Drop(IncomingMessage& message) {
+  message.writers.Wait();
   const std::uint64_t number = message.announcement.message;
   if (std::exchange(message.awaits_ready, false)) {
     replies_.push_back({.kind = TransportFrame::Kind::kDecline, .message = number});
@@ -143,12 +153,12 @@ Status MessageReceiver::Announce(const TransportFrame& frame) {
   if (frame.message != last_announced_ + 1) return InvalidFrame(frame, "a number out of sequence");
   ++last_announced_;
   const bool is_offer = frame.kind == TransportFrame::Kind::kOffer;
-  const auto message = std::make_shared<IncomingMessage>(
-      IncomingMessage{.announcement = frame,
-                      .context = contexts_.Find(plane_, frame.context),
-                      .credit = is_offer ? 0 : CreditFor(frame.value),
-                      .awaits_ready = is_offer,
-                      .sent = meter_.AddMessage(frame.length, Now())});
+  const auto message = std::make_shared<IncomingMessage>();
+  message->announcement = frame;
+  message->context = contexts_.Find(plane_, frame.context);
+  message->credit = is_offer ? 0 : CreditFor(frame.value);
+  message->awaits_ready = is_offer;
+  message->sent = meter_.AddMessage(frame.length, Now());
   if (message->credit > kEagerCredit) return InvalidFrame(frame, "more bytes than its credit");
   if (message->context == nullptr) {
     if (!is_offer) {
@@ -194,7 +204,11 @@ void MessageReceiver::EndChunk(IncomingMessage& message, std::size_t bytes,
                                std::size_t payload_bytes) {
   meter_.AddBytes(payload_bytes, message.sent, Now());
   message.received += bytes;
-  if (message.received < message.size()) return;
+  const bool is_complete = message.received >= message.size();
+  if (message.receive && message.storage != nullptr && (is_complete || message.writers.is_done())) {
+    RedirectToReceive(message);
+  }
+  if (!is_complete) return;
   if (message.receive) return Finish(message, Status::Ok());
   incomplete_.erase(message.announcement.message);
 }
@@ -208,7 +222,7 @@ Status MessageReceiver::Withdraw(const TransportFrame& frame) {
   Queue& queue = QueueOf(*message->context);
   if (message->receive) {
     PostedReceive receive = std::move(*message->receive);
-    receive.into = std::move(message->into);
+    if (message->storage == nullptr) receive.into = std::move(message->into);
     Drop(*message);
     if (!queue.context->options.receives_all) {
       Post(*queue.context, tag, std::move(receive), /*is_oldest=*/true);

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "hora/base/result.h"
+#include "hora/base/wait_group.h"
 #include "hora/net/transport/context_table.h"
 #include "hora/net/transport/frame.h"
 #include "hora/net/transport/link_meter.h"
@@ -30,11 +31,13 @@ struct IncomingMessage {
   TransportFrame announcement;
   TransportContext* context = nullptr;  // null once the message is delivered or dropped
   std::optional<PostedReceive> receive{};
-  std::unique_ptr<std::byte[]> storage{};  // holds the payload while there is no receive
+  // Holds the payload while there is no receive, and afterwards until no transfer writes to it.
+  std::unique_ptr<std::byte[]> storage{};
   // Refers to `storage` or the receive's memory, and may change between any two reads. The payload
   // is discarded if this is empty.
   ByteStream into{};
-  std::size_t extent = 0;    // the end of the bytes that have been written to `into`
+  WaitGroup writers{};       // the transfers that read from a socket directly into `into`
+  std::size_t extent = 0;    // the end of the bytes that may have been written to `into`
   std::size_t claimed = 0;   // bytes of the chunks whose headers have arrived
   std::size_t received = 0;  // bytes of the complete chunks
   std::uint64_t credit = 0;  // not yet returned to the sender
@@ -46,7 +49,8 @@ struct IncomingMessage {
 };
 
 // Owns the unmatched messages and the posted receives of one link. Does no I/O: it appends the
-// frames for the peer to `replies`. Not thread-safe. An error means that the peer has violated the
+// frames for the peer to `replies`. Not thread-safe. Before it gives up the memory of an incomplete
+// message, it waits for that message's writers. An error means that the peer has violated the
 // protocol.
 class MessageReceiver {
  public:

@@ -135,7 +135,7 @@ void MessageSender::Cancel(TransportContext& context, std::optional<std::uint64_
   if (found == queues_.end()) return;
   Queue& queue = found->second;
   const auto is_canceled = [&](const OutgoingMessage& message) {
-    return message.context == &context && (!operation || message.tag.operation == *operation);
+    return message.BelongsTo(context, operation);
   };
   std::erase_if(queue.unannounced, is_canceled);
   std::erase_if(announced_, [&](const auto& entry) {

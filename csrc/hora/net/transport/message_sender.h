@@ -26,6 +26,11 @@ struct OutgoingMessage {
   std::size_t assigned = 0;  // bytes that have been handed out as chunks
   std::size_t sent = 0;      // bytes of the chunks that the kernel has taken
   bool awaits_ready = false;
+
+  // An empty `operation` matches all.
+  bool BelongsTo(const TransportContext& owner, std::optional<std::uint64_t> operation) const {
+    return context == &owner && operation.value_or(tag.operation) == tag.operation;
+  }
 };
 
 struct OutgoingChunk {

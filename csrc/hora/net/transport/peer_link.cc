@@ -1,5 +1,7 @@
 #include "hora/net/transport/peer_link.h"
 
+#include <sys/epoll.h>
+
 #include <algorithm>
 #include <ranges>
 #include <utility>
@@ -18,11 +20,13 @@ using FrameKind = TransportFrame::Kind;
 constexpr std::size_t kLongBurstBytes = 3u << 20;
 constexpr double kLowestFlowLimit = 4e9 / 8;  // bytes per second; clouds allow 5 Gbit/s or more
 constexpr std::size_t kMinStripes = 6;        // together they hold kEagerCredit
+constexpr std::size_t kMaxStripes = 16;       // unless the hosts have more interfaces
 constexpr std::size_t kMinStripedBytes = 512u << 10;
 constexpr std::size_t kMinChunkBytes = 8u << 10;
 // Two copies through an outbox cost less than encryption, except for short payloads.
 constexpr std::size_t kMaxLocalInlineBytes = 16u << 10;
 constexpr int kChunksPerProbe = 4;
+constexpr int kMaxDrainRounds = 4096;  // a peer that has failed may still be sending
 
 }  // namespace
 
@@ -35,12 +39,13 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       resources_(resources),
       sender_(peer, resources.settings.omits_zeros, resources.contexts, frames_),
       receiver_(peer, plane, resources.contexts, frames_),
-      stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMinStripes, interfaces)) {}
+      stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMaxStripes, interfaces)),
+      is_queued_(stripes_.size()) {}
 
 void PeerLink::Cancel(TransportContext& context, std::uint64_t operation) {
+  CopyBorrowed(context, operation);
   sender_.Cancel(context, operation);
   receiver_.Cancel(context, operation);
-  CopyBorrowed(context, operation);
 }
 
 void PeerLink::CloseContext(TransportContext& context) {
@@ -49,15 +54,15 @@ void PeerLink::CloseContext(TransportContext& context) {
     resources_.needs_thread = true;
   }
   if (context.plane != plane_) return;
+  CopyBorrowed(context, std::nullopt);
   sender_.CloseContext(context);
   receiver_.CloseContext(context);
-  CopyBorrowed(context, std::nullopt);
 }
 
 void PeerLink::CopyBorrowed(const TransportContext& context,
                             std::optional<std::uint64_t> operation) {
   for (const Stripe& stripe : stripes_) {
-    if (stripe.connection != nullptr) stripe.connection->out().CopyBorrowed(context.id, operation);
+    if (stripe.connection != nullptr) stripe.connection->CopyBorrowed(context, operation);
   }
 }
 
@@ -66,22 +71,72 @@ void PeerLink::HandleEvents(std::uint16_t index, std::uint32_t epoll_events) {
   if (connection != nullptr) connection->HandleEvents(epoll_events);
 }
 
-void PeerLink::HandleEvents(std::uint32_t epoll_events) {
-  for (const Stripe& stripe : stripes_) HandleEvents(KeyOf(stripe).stripe, epoll_events);
+void PeerLink::MuteIfTransferring(std::uint16_t index) {
+  Stripe& stripe = stripes_[index];
+  if (stripe.connection != nullptr && stripe.connection->is_transferring()) UpdateEvents(stripe, 0);
 }
 
-void PeerLink::Prepare(int threads, std::vector<FrameConnection*>& ready) {
+void PeerLink::FillConnections() {
   if (has_ended_) frames_.clear();
-  if (!is_leaving_ && is_connected() && outcome_.ok()) AssignChunks(threads);
+  if (!is_leaving_ && is_connected() && outcome_.ok()) AssignChunks();
   for (Stripe& stripe : stripes_) {
     FrameConnection* const connection = stripe.connection.get();
-    if (connection == nullptr) continue;
-    if (!stripe.has_said_goodbye) connection->AcknowledgeIfDue();
+    if (connection == nullptr || connection->is_transferring()) continue;
+    // The peer copies what is unacknowledged at the end of a call, which adds up over the stripes.
+    const bool is_eager = resources_.settings.threads > 1 && &stripe != stripes_.data();
+    if (!stripe.has_said_goodbye) connection->AcknowledgeIfDue(is_eager);
     if (is_leaving_ && connection->is_idle() && !std::exchange(stripe.has_said_goodbye, true)) {
       connection->Append({.kind = FrameKind::kGoodbye});
     }
-    if (connection->PrepareTransfer()) ready.push_back(connection);
     UpdateEvents(stripe, connection->WantedEvents());
+  }
+}
+
+void PeerLink::Prepare(std::deque<Ready>& queue) {
+  FillConnections();
+  for (const Stripe& stripe : stripes_) {
+    if (stripe.connection == nullptr || !stripe.connection->can_transfer()) continue;
+    const std::uint16_t index = KeyOf(stripe).stripe;
+    if (is_queued_[index]) continue;
+    // The thread that has read a header finds the payload in its cache.
+    if (stripe.connection->reads_payload()) {
+      queue.push_front({this, index});
+    } else {
+      queue.push_back({this, index});
+    }
+    is_queued_[index] = true;
+  }
+}
+
+FrameConnection* PeerLink::TakeReady(std::uint16_t index) {
+  is_queued_[index] = false;
+  FrameConnection* const connection = stripes_[index].connection.get();
+  return connection != nullptr && connection->can_transfer() ? connection : nullptr;
+}
+
+// A header on a stripe usually begins a chunk.
+bool PeerLink::IsBulk(std::uint16_t index) const {
+  const FrameConnection* const connection = stripes_[index].connection.get();
+  return connection != nullptr && (index > 0 || connection->is_bulk());
+}
+
+void PeerLink::Drain() {
+  for (const Stripe& stripe : stripes_) {
+    if (stripe.connection == nullptr) continue;
+    stripe.connection->EndTransfer();
+    stripe.connection->HandleEvents(EPOLLIN);
+  }
+  Finish();
+  bool has_transferred = true;
+  for (int round = 0; round < kMaxDrainRounds && std::exchange(has_transferred, false); ++round) {
+    FillConnections();
+    for (const Stripe& stripe : stripes_) {
+      if (stripe.connection == nullptr || !stripe.connection->can_transfer()) continue;
+      stripe.connection->BeginTransfer();
+      stripe.connection->Transfer();
+      has_transferred = true;
+    }
+    Finish();
   }
 }
 
@@ -94,14 +149,14 @@ void PeerLink::AppendFrames(FrameConnection& primary) {
 }
 
 // Also appends the other frames, so that they share a write with the header of a chunk.
-void PeerLink::AssignChunks(int threads) {
+void PeerLink::AssignChunks() {
   FrameConnection& primary = *stripes_[0].connection;
   const bool is_primary_idle = primary.is_idle();
   if (is_primary_idle) AppendFrames(primary);
   if (sender_.backlog() == 0) {
-    burst_bytes_ = 0;
+    burst_bytes_ = unblocked_bytes_ = 0;
   } else if (!is_local()) {
-    AssignToStripes(threads, is_primary_idle);
+    AssignToStripes(is_primary_idle);
   } else if (is_primary_idle && !AssignSharedChunk(primary)) {
     AssignChunk(primary, kChunkBytes);
   }
@@ -117,24 +172,47 @@ std::size_t PeerLink::AssignChunk(FrameConnection& connection, std::size_t max_b
 // On a link that is full, more connections only compete and reorder the chunks. They help if the
 // round trip exceeds the window of one, or if the network limits each connection.
 bool PeerLink::MayGainFromStripes() {
-  if (round_trip_ >= resources_.settings.striping_round_trip) return true;
+  if (round_trip_ >= resources_.settings.striping.round_trip) return true;
   Stripe& primary = stripes_[0];
   if (primary.channel() != nullptr) primary.rate.Update(SendTotalsOf(primary.channel()->fd()));
   return primary.rate.BytesPerSecond().value_or(0) >= kLowestFlowLimit;
 }
 
+// A connection has one thread at a time, so several threads need several connections. They are
+// useful once the network has taken a whole burst as fast as one thread could send it. A single
+// chunk on an idle link stays with its announcement.
+std::size_t PeerLink::UsefulThreads() {
+  if (resources_.settings.threads == 1 || plane_ == Plane::kControl) return 1;
+  bool is_sending = false;
+  for (const Stripe& stripe : stripes_) {
+    if (stripe.connection == nullptr) continue;
+    if (stripe.connection->is_blocked()) unblocked_bytes_ = 0;
+    is_sending |= stripe.connection->has_chunk() || stripe.connection->is_transferring();
+  }
+  is_faster_than_thread_ |= unblocked_bytes_ >= resources_.settings.striping.parallel_burst_bytes;
+  const bool is_single = !is_sending && sender_.backlog() <= kChunkBytes;
+  return is_faster_than_thread_ && !is_single ? std::min(resources_.settings.threads, kMaxStripes)
+                                              : 1;
+}
+
 // Chunks rotate over one connection per interface or thread. The other stripes take over only in a
 // long burst and while those are full, because a rarely used connection has a small window.
-void PeerLink::AssignToStripes(int threads, bool is_primary_idle) {
-  const bool is_long = burst_bytes_ + sender_.backlog() >= kLongBurstBytes && MayGainFromStripes();
-  const std::size_t rotating = std::max(interfaces_, static_cast<std::size_t>(threads));
-  std::span<Stripe> carriers(stripes_.data(), stripes_.size() - 1);
-  if (!is_long) carriers = carriers.first(std::min(rotating, carriers.size()));
-  if (burst_bytes_ + sender_.backlog() >= kMinStripedBytes) {
+void PeerLink::AssignToStripes(bool is_primary_idle) {
+  const std::size_t threads = UsefulThreads();
+  const std::size_t rotating = std::max(interfaces_, threads);
+  const std::size_t burst_bytes = burst_bytes_ + sender_.backlog();
+  const bool is_long =
+      threads < kMinStripes && burst_bytes >= kLongBurstBytes && MayGainFromStripes();
+  // Once all stripes are up, announcements and small messages no longer wait behind the chunks.
+  const bool spares_primary = is_long || threads > 1;
+  const std::size_t count =
+      (spares_primary ? 1 : 0) + std::max(rotating, is_long ? kMinStripes : 0);
+  std::span<Stripe> carriers(stripes_.data(), std::min(count, stripes_.size() - 1));
+  if (burst_bytes >= kMinStripedBytes) {
     for (; next_stripe_ < carriers.size(); ++next_stripe_) Dial(next_stripe_);
   }
-  // Once all stripes are up, announcements and small messages no longer wait behind a long burst.
-  if (is_long && carriers.size() > 1 && std::ranges::all_of(carriers, &Stripe::is_confirmed)) {
+  if (spares_primary && carriers.size() > 1 &&
+      std::ranges::all_of(carriers, &Stripe::is_confirmed)) {
     carriers = carriers.subspan(1);
   }
   if (interfaces_ > 1) LimitChunksByRate(carriers);
@@ -147,7 +225,9 @@ void PeerLink::AssignToStripes(int threads, bool is_primary_idle) {
       continue;
     ++writing;
     if (&stripe == stripes_.data() ? !is_primary_idle : !stripe.connection->is_idle()) continue;
-    burst_bytes_ += AssignChunk(*stripe.connection, stripe.chunk_limit);
+    const std::size_t bytes = AssignChunk(*stripe.connection, stripe.chunk_limit);
+    burst_bytes_ += bytes;
+    unblocked_bytes_ += bytes;
     ++assigned_chunks_;
   }
 }
@@ -208,13 +288,16 @@ bool PeerLink::AssignSharedChunk(FrameConnection& primary) {
 }
 
 void PeerLink::Finish() {
-  // Any frame can redirect a message, so the bytes that were read directly are counted first.
-  for (Stripe& stripe : stripes_) {
-    if (stripe.connection != nullptr) stripe.connection->AdvancePayload(receiver_);
-  }
   bool is_open = !is_connected();  // the primary connection is yet to come
   for (Stripe& stripe : stripes_) {
-    if (stripe.connection != nullptr) ReadFrames(stripe);
+    if (stripe.connection == nullptr) continue;
+    if (!stripe.connection->is_io_done()) {
+      is_open |= !stripe.has_heard_goodbye;
+      continue;
+    }
+    stripe.connection->EndTransfer();
+    stripe.connection->AdvancePayload(receiver_);
+    ReadFrames(stripe);
     if (stripe.connection == nullptr) continue;
     if (const auto chunk = stripe.connection->TakeSentChunk()) sender_.EndChunk(*chunk);
     stripe.connection->UpdateLowWatermark();

@@ -36,14 +36,15 @@ struct LinkResources {
   UniqueFd epoll;    // of the established connections
   struct Settings {  // see TcpTransportOptions
     Duration heartbeat_timeout = Duration::max();
-    Duration striping_round_trip{};
+    StripingThresholds striping{};
     bool omits_zeros = true;
+    std::size_t threads = 1;
   } settings;
   CloseOnForkSet close_on_fork{8192};
   ContextTable contexts{};
   Outboxes outboxes{};
   BlockPool blocks{};
-  int free_stripes = 24;  // limits the descriptors of a process with many peers
+  int free_stripes = 24;  // limits the descriptors of a process with many peers; grows with threads
   Duration round_trip{};  // the longest of all connections, without queueing
   // These are for the transport's thread, which is woken if `needs_thread` is set.
   std::vector<DialRequest> dial_requests{};
@@ -51,11 +52,19 @@ struct LinkResources {
 };
 
 // Owns a primary connection, which carries all announcements in order, and the stripes, which carry
-// only chunks. Either end replaces the channel of a connection that ends or stalls. One round of
-// I/O is Prepare, Transfer on the selected connections, and Finish. No call blocks. The
-// transport's lock guards the link.
+// only chunks. Either end replaces the channel of a connection that ends or stalls. The transport's
+// lock guards the link. No call waits for the peer.
+//
+// A connection advances by Prepare, TakeReady, FrameConnection::Transfer and Finish. The
+// connections do that independently, and each may have another thread.
 class PeerLink {
  public:
+  // A connection that waits for a thread.
+  struct Ready {
+    PeerLink* link = nullptr;
+    std::uint16_t stripe = 0;
+  };
+
   // `interfaces` is the number of interfaces that both ends have.
   PeerLink(int peer, Plane plane, std::string address, std::size_t interfaces,
            LinkResources& resources);
@@ -84,11 +93,19 @@ class PeerLink {
   Duration round_trip() const { return round_trip_; }  // without queueing; zero if unknown
 
   void HandleEvents(std::uint16_t stripe, std::uint32_t epoll_events);
-  void HandleEvents(std::uint32_t epoll_events);  // for all connections
+  // Stops the events of a connection while another thread is transferring on it.
+  void MuteIfTransferring(std::uint16_t stripe);
   bool has_frames() const { return !frames_.empty() || sender_.has_announcements(); }
-  // Appends the connections that can transfer, of which `threads` can run at the same time.
-  void Prepare(int threads, std::vector<FrameConnection*>& ready);
+  // Hands pending output to the idle connections, and queues each that can transfer, once.
+  void Prepare(std::deque<Ready>& queue);
+  // Returns the connection whose entry has left the queue, or null if it can no longer transfer.
+  FrameConnection* TakeReady(std::uint16_t stripe);
+  // Returns whether the next transfer of a queued connection is probably worth another thread.
+  bool IsBulk(std::uint16_t stripe) const;
+  // Ends the transfers whose I/O is done, and processes their input.
   void Finish();
+  // Reads what has already arrived on any connection, on the calling thread.
+  void Drain();
 
   // A heartbeat period of zero means none.
   void Watch(TransportContext& context, Duration period);
@@ -155,9 +172,11 @@ class PeerLink {
 
   void CopyBorrowed(const TransportContext& context, std::optional<std::uint64_t> operation);
   void AppendFrames(FrameConnection& primary);
-  void AssignChunks(int threads);
+  void FillConnections();
+  void AssignChunks();
   bool MayGainFromStripes();
-  void AssignToStripes(int threads, bool is_primary_idle);
+  std::size_t UsefulThreads();
+  void AssignToStripes(bool is_primary_idle);
   void LimitChunksByRate(std::span<Stripe> carriers);
   // Returns the size of the chunk.
   std::size_t AssignChunk(FrameConnection& connection, std::size_t max_bytes);
@@ -179,8 +198,11 @@ class PeerLink {
   MessageReceiver receiver_;
 
   std::vector<Stripe> stripes_;  // the primary connection is the first, and the sentinel the last
+  std::vector<bool> is_queued_;  // by stripe
   std::size_t next_stripe_ = 1;  // the first that this end has not tried to dial
   std::size_t burst_bytes_ = 0;  // assigned since the backlog was last empty
+  std::size_t unblocked_bytes_ = 0;     // those of them since a socket was last full
+  bool is_faster_than_thread_ = false;  // see UsefulThreads
   std::size_t assigned_chunks_ = 0;
   Duration round_trip_{};
   int unprobed_chunks_ = 0;  // shared chunks since the last probe

@@ -174,7 +174,7 @@ void PeerLink::CheckConnections() {
       stripe.connection ? StartDialing(stripe, DialKind::kReturn) : Dial(KeyOf(stripe).stripe);
     }
     if (!stripe.is_confirmed || stripe.is_broken()) continue;
-    if (!stripe.has_said_goodbye) stripe.connection->AcknowledgeIfDue(/*is_idle_time=*/true);
+    if (!stripe.has_said_goodbye) stripe.connection->AcknowledgeIfDue(/*is_eager=*/true);
     // A handshake on a busy link includes the queue. Ranks would then choose unequal windows.
     round_trip_ = std::min(round_trip_, MinRoundTrip(stripe.channel()->fd()));
     const bool is_stalled = UnacknowledgedTime(stripe.channel()->fd()) >= kStallTime;

@@ -1,6 +1,7 @@
 #include "hora/net/transport/replay_log.h"
 
 #include <algorithm>
+#include <iterator>
 #include <utility>
 
 namespace hora {
@@ -53,17 +54,28 @@ void ReplayLog::AppendBorrowed(std::span<const std::byte> bytes, std::uint64_t c
 void ReplayLog::CopyBorrowed(std::optional<std::uint64_t> context,
                              std::optional<std::uint64_t> operation) {
   for (Block& block : blocks_) {
-    if (block.copy || (context && block.context != *context)) continue;
-    if (operation && block.operation != *operation) continue;
+    if (!block.Borrows(context, operation)) continue;
     block.copy.emplace(pool_.Take(block.borrowed.size())).Append(block.borrowed);
   }
 }
 
-std::span<const std::byte> ReplayLog::NextUnsent() const {
-  auto block = blocks_.rbegin();
+void ReplayLog::ListUnsent(std::vector<std::span<const std::byte>>& segments) const {
+  if (unsent() == 0) return;
+  auto block = std::prev(blocks_.end());
   std::uint64_t left = unsent();
-  for (; left > block->held().size(); ++block) left -= block->held().size();
-  return block->held().last(left);
+  for (; left > block->held().size(); --block) left -= block->held().size();
+  segments.push_back(block->held().last(left));
+  while (++block != blocks_.end()) segments.push_back(block->held());
+}
+
+bool ReplayLog::HasUnsentBorrowed(std::uint64_t context,
+                                  std::optional<std::uint64_t> operation) const {
+  std::uint64_t begin = end_;
+  for (auto block = blocks_.rbegin(); begin > sent_; ++block) {
+    if (block->Borrows(context, operation)) return true;
+    begin -= block->held().size();
+  }
+  return false;
 }
 
 bool ReplayLog::Acknowledge(std::uint64_t position) {

@@ -27,8 +27,8 @@ class BlockPool {
 
 // A reset discards the bytes in both kernels, after their sends have completed. The log therefore
 // keeps the bytes until the peer has processed them, as a copy or by borrowing the sender's memory.
-// A *position* counts the bytes since the first connection. NextUnsent and MarkSent do not use the
-// pool, which must outlive the log. Not thread-safe.
+// A *position* counts the bytes since the first connection. The pool must outlive the log. Not
+// thread-safe.
 class ReplayLog {
  public:
   explicit ReplayLog(BlockPool& pool) : pool_(pool) {}
@@ -46,8 +46,10 @@ class ReplayLog {
 
   std::uint64_t acknowledged() const { return acknowledged_; }
   std::uint64_t unsent() const { return end_ - sent_; }
-  // Returns the longest contiguous prefix of the unsent bytes. Requires unsent() > 0.
-  std::span<const std::byte> NextUnsent() const;
+  // Appends the unsent bytes to `segments`. Appending to the log does not move them, and
+  // CopyBorrowed moves only those for which HasUnsentBorrowed is true.
+  void ListUnsent(std::vector<std::span<const std::byte>>& segments) const;
+  bool HasUnsentBorrowed(std::uint64_t context, std::optional<std::uint64_t> operation) const;
   void MarkSent(std::size_t bytes) { sent_ += bytes; }
 
   // These methods return false unless `position` has been sent and not passed by an
@@ -64,6 +66,11 @@ class ReplayLog {
     std::uint64_t operation = 0;
 
     std::span<const std::byte> held() const { return copy ? copy->held() : borrowed; }
+    bool Borrows(std::optional<std::uint64_t> from_context,
+                 std::optional<std::uint64_t> from_operation) const {
+      return !copy && from_context.value_or(context) == context &&
+             from_operation.value_or(operation) == operation;
+    }
   };
 
   BlockPool& pool_;

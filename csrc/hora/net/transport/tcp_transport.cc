@@ -9,6 +9,7 @@
 #include <cerrno>
 #include <condition_variable>
 #include <cstring>
+#include <optional>
 #include <utility>
 
 #include "hora/base/cancellation.h"
@@ -20,6 +21,7 @@
 #include "hora/net/socket/io.h"
 #include "hora/net/transport/connector.h"
 #include "hora/net/transport/link_table.h"
+#include "hora/net/transport/transfer_threads.h"
 
 namespace hora {
 namespace {
@@ -27,13 +29,37 @@ namespace {
 constexpr Duration kDestructorCloseTimeout = std::chrono::seconds(2);
 constexpr Duration kLingerPollInterval = std::chrono::milliseconds(100);
 
+// These limit the work of one call, after which its thread runs the callbacks and may return. The
+// transfers are in addition to one for each connection that was ready at the start.
+constexpr std::size_t kMaxFurtherTransfers = 7;
+constexpr std::size_t kMaxBytesPerCall = 512u << 10;
+
 // The descriptors for which the transport's thread waits.
 constexpr std::uint64_t kWakeEvent = 0, kConnectorEvent = 1, kDataEvent = 2;
 
 }  // namespace
 
-// The transport's thread, and the lock under which any thread uses the links. Handshakes run on the
-// transport's thread without the lock.
+// The events that the connections have at the moment of construction. An event that another thread
+// has handled in the meantime only costs a system call.
+class SocketEvents {
+ public:
+  explicit SocketEvents(int epoll)
+      : count_(epoll_wait(epoll, events_.data(), static_cast<int>(events_.size()), 0)) {}
+
+  bool empty() const { return count_ <= 0; }
+  void ReportTo(LinkTable& links, bool mutes) const {
+    for (const epoll_event& event : std::span(events_).first(std::max(count_, 0))) {
+      links.HandleEvents(FromEventData(event.data.u64), event.events, mutes);
+    }
+  }
+
+ private:
+  std::array<epoll_event, 32> events_;
+  const int count_;
+};
+
+// The transport's threads, and the lock under which any thread uses the links. The lock covers only
+// bookkeeping: handshakes and transfers run without it.
 class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_from_this<Loop> {
  public:
   Loop(const TcpTransportOptions& options, std::unique_ptr<Connector> connector, UniqueFd epoll,
@@ -80,8 +106,9 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
   void EndStartup() override {
     WithLinks([](LinkTable& links) { links.EndStartup(); });
   }
-  void UseThreads(std::shared_ptr<ThreadPool> pool) override {
-    WithLinks([&](LinkTable& links) { links.UseThreads(std::move(pool)); });
+  void UseThreads(int count) override {
+    WithLinks([&](LinkTable& links) { links.UseThreads(count); });
+    transfer_threads_.SetLimit(count - 1);
   }
 
   void UseSharedMemory(SharedOutboxes outboxes) override {
@@ -124,8 +151,7 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
       links.AdvanceClose();
     });
     do {
-      Lock();
-      MutexLock lock(mutex_, std::adopt_lock);
+      MutexLock lock(mutex_);
       const TimePoint now = Now();
       const bool lingers = now >= deadline;
       if (lingers && (now >= deadline + linger || !links_.HasUndeliveredData())) break;
@@ -135,6 +161,7 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
       if (links_ended_.wait_until(lock, until, have_ended)) break;
     } while (CheckCancelled().ok());
     thread_.Stop();
+    transfer_threads_.Stop();
     WithLinks([](LinkTable& links) { links.EndClose(); });
     const std::unique_ptr<Connector> closed = std::move(connector_);
   }
@@ -150,7 +177,7 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
 
   std::unique_ptr<Endpoint> Open(EndpointOptions options) override;
   bool Progress() override {
-    const bool has_moved = Transfer(/*waits_for_lock=*/false);
+    const bool has_moved = Transfer(Role::kCaller);
     HandOverWork();
     return has_moved;
   }
@@ -158,24 +185,33 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
   // Calls use(links) under the lock, and then runs the callbacks that have become due.
   template <class Use>
   void WithLinks(const Use& use) {
-    Lock();
-    UseAndUnlock(use);
+    MutexLock lock(mutex_);
+    use(links_);
+    UnlockAndRunCallbacks(lock);
   }
   // The same, and then starts the transfers.
   template <class Use>
   void WithLinksAndFlush(const Use& use) {
-    WithLinks([&](LinkTable& links) {
-      use(links);
-      links.Transfer();
-    });
+    mutex_.lock();
+    UseAndTransfer(use);
     HandOverWork();
   }
   void Flush() {
     if (has_work_.load()) WithLinksAndFlush([](LinkTable&) {});
   }
+  // Lets the thread continue what a caller has left unfinished, unless a caller is polling. A
+  // thread that is awake finds the work before it sleeps.
+  void HandOverWork() {
+    if (has_work_.load() && does_thread_transfer_.load() && may_sleep_.exchange(false)) {
+      thread_.Wake();
+    }
+  }
   std::uint64_t window_bytes() const { return window_bytes_.load(std::memory_order_relaxed); }
 
  private:
+  // A caller does not wait for the lock, and a transfer thread does not wait for events.
+  enum class Role : std::uint8_t { kCaller, kNetworkThread, kTransferThread };
+
   void BeginPolling() override { ChangePollers(1); }
   void EndPolling() override { ChangePollers(-1); }
 
@@ -189,64 +225,76 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
     HandOverWork();
   }
 
-  bool Transfer(bool waits_for_lock) {
-    // An event that another thread has handled in the meantime only costs a system call.
-    std::array<epoll_event, 32> events;
-    const int count = epoll_wait(data_epoll_, events.data(), static_cast<int>(events.size()), 0);
-    if (count <= 0 && !has_work_.load()) return false;
-    if (waits_for_lock) {
-      Lock();
-    } else if (!TryLock()) {
+  bool Transfer(Role role) {
+    const SocketEvents events(data_epoll_);
+    if (events.empty() && !has_work_.load()) return false;
+    if (role != Role::kCaller) {
+      mutex_.lock();
+    } else if (!mutex_.try_lock()) {
       return false;
     }
-    bool has_moved = false;
-    UseAndUnlock([&](LinkTable& links) {
-      for (const epoll_event& event : std::span(events).first(std::max(count, 0))) {
-        links.HandleEvents(FromEventData(event.data.u64), event.events);
-      }
-      has_moved = links.Transfer();
-    });
-    return has_moved;
+    const bool mutes = role != Role::kTransferThread;
+    return UseAndTransfer([&](LinkTable& links) { events.ReportTo(links, mutes); });
   }
 
-  // Lets the thread continue what a caller has left unfinished, unless a caller is polling. A
-  // thread that is awake finds the work before it sleeps.
-  void HandOverWork() {
-    if (has_work_.load() && does_thread_transfer_.load() && may_sleep_.exchange(false)) {
-      thread_.Wake();
-    }
-  }
-
-  void Lock() HORA_ACQUIRE(mutex_) {
-    const MutexLock turn(turnstile_);
-    mutex_.lock();
-  }
-
-  bool TryLock() HORA_TRY_ACQUIRE(true, mutex_) {
-    if (!turnstile_.try_lock()) return false;
-    const MutexLock turn(turnstile_, std::adopt_lock);
-    return mutex_.try_lock();
-  }
-
+  // Returns whether any data has moved.
   template <class Use>
-  void UseAndUnlock(const Use& use) HORA_RELEASE(mutex_) {
+  bool UseAndTransfer(const Use& use) HORA_RELEASE(mutex_) {
     MutexLock lock(mutex_, std::adopt_lock);
     use(links_);
-    PublishState();
-    const bool needs_thread = std::exchange(links_.resources().needs_thread, false);
-    const auto callbacks = links_.resources().contexts.TakeCallbacks();
-    lock.unlock();
-    if (needs_thread && !has_requests_.exchange(true)) thread_.Wake();
-    ContextTable::Run(callbacks);
+    links_.PrepareLinks();
+    const std::size_t limit = links_.ready_connections() + kMaxFurtherTransfers;
+    std::size_t bytes = 0;
+    for (std::size_t count = 0; count < limit && bytes < kMaxBytesPerCall; ++count) {
+      const std::optional<LinkTable::Transfer> transfer = links_.BeginTransfer();
+      if (!transfer) break;
+      bytes += RunTransfer(*transfer, lock);
+      // The owner of a completion may post the receive for the next chunk, which would otherwise be
+      // stored as an early message and copied. It also finds the completed chunk in the cache.
+      const bool is_bulk = transfer->is_bulk || bytes > kFrameBufferBytes;
+      if (is_bulk && links_.resources().contexts.has_callbacks()) break;
+    }
+    // Other threads continue during the callbacks. This thread, or the one to which it hands over,
+    // takes one of the transfers afterwards.
+    if (links_.is_parallel()) links_.PrepareLinks();
+    const int helpers = links_.CountWaitingTransfers() - 1;
+    UnlockAndRunCallbacks(lock, helpers);
+    return bytes > 0;
   }
 
-  void PublishState() HORA_REQUIRES(mutex_) {
+  // Releases the lock for the I/O of one connection, and returns the number of bytes.
+  std::size_t RunTransfer(const LinkTable::Transfer& transfer, MutexLock& lock)
+      HORA_REQUIRES(mutex_) HORA_NO_THREAD_SAFETY_ANALYSIS {
+    // Threads that only write would fill the sockets before any of them reads.
+    const bool polls = transfer.is_bulk && links_.is_parallel();
+    Unlock(lock, links_.CountWaitingTransfers());
+    const std::size_t bytes = transfer.connection->Transfer();
+    std::optional<SocketEvents> events;
+    if (polls) events.emplace(data_epoll_);
+    lock.lock();
+    links_.EndTransfer(transfer, bytes);
+    if (events) events->ReportTo(links_, /*mutes=*/false);
+    return bytes;
+  }
+
+  // Wakes the threads that the changes need, among them `helpers` transfer threads.
+  void Unlock(MutexLock& lock, int helpers) HORA_REQUIRES(mutex_) HORA_NO_THREAD_SAFETY_ANALYSIS {
+    if (has_work_.load() != links_.has_work()) has_work_.store(links_.has_work());
+    const bool needs_thread = std::exchange(links_.resources().needs_thread, false);
+    lock.unlock();
+    if (needs_thread && !has_requests_.exchange(true)) thread_.Wake();
+    if (helpers > 0) transfer_threads_.Wake(helpers);
+  }
+
+  void UnlockAndRunCallbacks(MutexLock& lock, int helpers = 0) HORA_REQUIRES(mutex_) {
     if (links_.is_closing() && links_.AdvanceClose()) {
       have_links_ended_ = true;
       links_ended_.notify_all();
     }
-    if (has_work_.load() != links_.has_work()) has_work_.store(links_.has_work());
     window_bytes_.store(links_.WindowBytes(), std::memory_order_relaxed);
+    const auto callbacks = links_.resources().contexts.TakeCallbacks();
+    Unlock(lock, helpers);
+    ContextTable::Run(callbacks);
   }
 
   // This method and the following ones run on the transport's thread.
@@ -280,7 +328,7 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
           WithLinksAndFlush([&](LinkTable& links) { links.HandleConnections(std::move(results)); });
         }
       }
-      if (does_thread_transfer_.load()) Transfer(/*waits_for_lock=*/true);
+      if (does_thread_transfer_.load()) Transfer(Role::kNetworkThread);
       TickIfDue();
     }
   }
@@ -314,9 +362,6 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
   std::unique_ptr<Connector> connector_;  // between Begin and Close, only the thread uses it
   std::atomic<bool> has_begun_{false};
 
-  // A thread that waits for mutex_ holds this, so that a thread that unlocks and locks in a loop
-  // cannot starve it.
-  Mutex turnstile_;
   Mutex mutex_;
   LinkTable links_ HORA_GUARDED_BY(mutex_);
   bool have_links_ended_ HORA_GUARDED_BY(mutex_) = false;
@@ -336,7 +381,10 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
   Duration tick_period_{};  // only the thread uses these
   TimePoint next_tick_ = TimePoint::max();
 
-  NetworkThread thread_;  // declared last because it uses all other members
+  // The threads are declared last because they use all other members.
+  TransferThreads transfer_threads_{
+      [this] { return Transfer(Role::kTransferThread) || has_work_.load(); }};
+  NetworkThread thread_;
 };
 
 class TcpTransport::TcpEndpoint final : public Endpoint {
@@ -378,7 +426,9 @@ class TcpTransport::TcpEndpoint final : public Endpoint {
   void Flush() override { loop_->Flush(); }
 
   void Cancel(std::uint64_t operation) override {
-    loop_->WithLinksAndFlush([&](LinkTable& links) { links.Cancel(*context_, operation); });
+    // The caller may hold a lock that other threads need, so it starts no transfer.
+    loop_->WithLinks([&](LinkTable& links) { links.Cancel(*context_, operation); });
+    loop_->HandOverWork();
   }
   void Retire(std::uint64_t operation) override {
     loop_->WithLinksAndFlush([&](LinkTable& links) { links.Retire(*context_, operation); });

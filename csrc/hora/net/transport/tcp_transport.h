@@ -10,7 +10,6 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
-#include "hora/base/thread_pool.h"
 #include "hora/net/acceptor.h"
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/job_key.h"
@@ -19,6 +18,15 @@
 #include "hora/net/transport/transport.h"
 
 namespace hora {
+
+// When a link gets further connections.
+struct StripingThresholds {
+  // From this round trip, a long burst needs the windows of several connections.
+  Duration round_trip = std::chrono::milliseconds(5);
+  // Further threads and their connections are used once the network has taken a burst of this size
+  // from one thread without a pause. The buffer of a socket holds less.
+  std::size_t parallel_burst_bytes = 1u << 20;
+};
 
 struct TcpTransportOptions {
   int rank = 0;
@@ -32,8 +40,7 @@ struct TcpTransportOptions {
   Duration connect_timeout = std::chrono::seconds(60);
   // How long to retry after ECONNREFUSED, which can mean a temporary firewall rule or a dead peer.
   Duration refusal_timeout = std::chrono::seconds(5);
-  // From this round trip, a long burst needs the windows of several connections.
-  Duration striping_round_trip = std::chrono::milliseconds(5);
+  StripingThresholds striping{};
   std::vector<SocketAddress> also_bind{};  // for peers that cannot reach `bind`
   bool omits_zeros = true;  // whether this end sends no ZeroBlocks; every end accepts them
 };
@@ -47,9 +54,10 @@ struct SharedOutboxes {
 };
 
 // Owns the listeners, the connections and one thread, which connects, sends heartbeats, and moves
-// data while no caller polls. Thread-safe. Only Close and the destructor block. A connection that
-// ends or stalls is replaced without loss. A peer that fails stays failed, but the messages
-// that arrived from it before can still be received.
+// data while no caller polls. On a fast network, further threads share the connections.
+// Thread-safe. Only Close and the destructor wait for peers. A connection that ends or stalls is
+// replaced without loss. A peer that fails stays failed, but the messages that arrived from it
+// before can still be received.
 class TcpTransport : public Transport {
  public:
   static constexpr std::size_t kOutboxBytes = (4u << 20) + 4096;
@@ -74,8 +82,8 @@ class TcpTransport : public Transport {
   // Call once the job has started. Without a heartbeat timeout, a dial that reaches the connect
   // timeout then logs a warning and continues, so that each operation waits for its own timeout.
   virtual void EndStartup() = 0;
-  // Lets the pool's available threads read and write different connections at the same time.
-  virtual void UseThreads(std::shared_ptr<ThreadPool> pool) = 0;
+  // Lets up to `count` threads transfer at the same time, including the one that polls. Call once.
+  virtual void UseThreads(int count) = 0;
   // Call on all ranks of the host before any of them sends a message to another.
   virtual void UseSharedMemory(SharedOutboxes outboxes) = 0;
 

@@ -63,7 +63,8 @@ class Endpoint {
   // Withdraws the pending sends and receives of `operation`, whose memory is free on return. Their
   // completions may be missing. A message that is withdrawn after it has begun to leave is never
   // delivered in part. Messages that have arrived without a receive are kept. The transport
-  // copies what it still needs of the completed calls of SendBorrowed.
+  // copies what it still needs of the completed calls of SendBorrowed. If another thread is
+  // transferring a chunk of the operation, Cancel waits for that thread.
   virtual void Cancel(std::uint64_t operation) = 0;
   // Drops the present and future unmatched messages of all operations below `operation`.
   virtual void Retire(std::uint64_t operation) = 0;
@@ -92,7 +93,8 @@ struct EndpointOptions {
   // completes like a ReceiveAnySize with the id 0.
   bool receives_all = false;
   // The callbacks may be empty. They run on any thread that is inside the transport, without its
-  // locks, so they may call this endpoint. They must not block or destroy an endpoint.
+  // locks, so they may call this endpoint. Several threads may run them at the same time. They must
+  // not wait for a peer or destroy an endpoint.
   //
   // Called after completions have been added. While the endpoint watches a peer, also called at
   // every heartbeat.
@@ -125,8 +127,8 @@ class Transport {
 
   virtual std::unique_ptr<Endpoint> Open(EndpointOptions options) = 0;
 
-  // Moves a bounded amount of data of all contexts, and returns whether there was any. Returns at
-  // once if another thread is doing so. Transfers also complete if no caller ever calls it.
+  // Moves a bounded amount of data of all contexts, and returns whether there was any. It skips the
+  // connections that other threads are using. Transfers also complete if no caller ever calls it.
   virtual bool Progress() = 0;
 
  protected:
