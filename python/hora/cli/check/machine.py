@@ -17,7 +17,9 @@ from hora._internal.kernel_files import read_kernel_file, read_numbers
 from hora._internal.memfd import memfd_create
 from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags, mebibytes
-from hora.errors import HoraError
+from hora.config.env_vars import get_value
+from hora.errors import HoraError, UsageError
+from hora.membership import native
 from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
 from hora.probes.cgroup import core_limit, memory_limit
 
@@ -32,6 +34,7 @@ def machine_findings() -> list[Finding]:
     """Runs all checks of this module except the network check."""
     return [
         _check_cores(),
+        _check_network_threads(),
         _check_simd(),
         _check_memory(),
         _check_memfd(),
@@ -96,6 +99,19 @@ def _check_cores() -> Finding:
         advice = "start one rank, or allow more cores (taskset, docker run --cpus)"
         return Finding("cores", "cores", "warning", f"{detail}; ranks will share one core", advice)
     return Finding("cores", "cores", "ok", detail)
+
+
+def _check_network_threads() -> Finding:
+    """Reports the most threads with which a rank transfers data between hosts."""
+    key, part = "network_threads", "network threads"
+    if configured := int(get_value("HORA_THREADS", os.environ)):
+        return Finding(key, part, "ok", f"up to {configured} per rank (from HORA_THREADS)")
+    try:
+        threads = native.default_network_threads()
+    except UsageError:
+        return Finding(key, part, "absent", "unknown, because the engine cannot be loaded")
+    detail = f"up to {threads} for one rank; the ranks of a host divide its cores"
+    return Finding(key, part, "ok", detail)
 
 
 def _check_simd() -> Finding:

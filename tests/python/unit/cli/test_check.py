@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -37,7 +38,7 @@ def test_json_report_has_stable_keys(fake_probes, monkeypatch, capsys):
     assert list(document) == ["format", "hora", "usable", *sections, "interfaces"]
     assert set(document["machine"]) == {
         "cores", "simd", "memory", "memfd", "overcommit", "dev_shm", "local_sockets", "nofile",
-        "memlock",
+        "memlock", "network_threads",
     }  # fmt: skip
     assert set(document["built"]) == {
         "core",
@@ -72,6 +73,18 @@ def test_report_says_whether_the_release_of_pytorch_is_tested(monkeypatch, versi
     monkeypatch.setattr(components, "package_version", lambda name: version)
     finding = components.check_torch()
     assert finding.state == state and detail in finding.detail
+
+
+def test_report_shows_the_network_threads_regardless_of_omp_num_threads(monkeypatch):
+    def detail():
+        return {each.key: each.detail for each in machine.machine_findings()}["network_threads"]
+
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.delenv("HORA_THREADS", raising=False)
+    cores = max(1, int(min(len(os.sched_getaffinity(0)), machine.core_limit() or 16, 16)))
+    assert detail().startswith(f"up to {cores} for one rank")
+    monkeypatch.setenv("HORA_THREADS", "5")
+    assert detail() == "up to 5 per rank (from HORA_THREADS)"
 
 
 def test_output_is_plain_text_without_a_terminal(fake_probes, capsys):
