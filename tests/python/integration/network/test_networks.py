@@ -155,9 +155,10 @@ def test_job_without_tls_survives_a_tensor_that_changes_while_it_is_sent():
         assert "corrupt" not in logs(ranks)
 
 
-def test_job_survives_a_firewall_that_forgets_its_connections():
-    with job([1, 1]) as (network, ranks):
-        ranks.call(on_rank.allreduce_buckets, 1, MIB)
+@pytest.mark.parametrize("threads", ["1", "4"])
+def test_job_survives_a_firewall_that_forgets_its_connections(threads):
+    with job([1, 1], {"HORA_THREADS": threads}) as (network, ranks):
+        ranks.call(on_rank.allreduce_buckets, 4, MIB)
         table = run_on(network, "h1", "ss", "-Htn4", "state", "established")
         ports = [[x.rpartition(":")[2] for x in row.split()[2:4]] for row in table.splitlines()]
         filter_input(network, "h1", *(f"tcp dport {a} tcp sport {b} drop" for a, b in ports))
