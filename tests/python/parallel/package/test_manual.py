@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import re
+from copy import deepcopy
 from types import SimpleNamespace
 
 import numpy
@@ -140,7 +141,7 @@ def weighs_samples(names):
 def has_whole_loss(names):
     """Returns whether the printed loss is that of the last batch, which has only one sample."""
     loss = names["hvd"].broadcast_object(names["loss"].item())
-    return len(names["labels"]) == 1 and names["mean_loss"].compute() == pytest.approx(loss)
+    return len(names["batch"][1]) == 1 and names["mean_loss"].compute() == pytest.approx(loss)
 
 
 def is_same_on_all_ranks(names, value):
@@ -177,6 +178,32 @@ EXPECTATIONS = {
     'handles["ones"]': lambda names: names["count"].tolist() == [names["hvd"].size()] * 3,
     "count, total = ": lambda names: names["count"] == names["hvd"].size(),
 }
+
+
+@CPU
+@pytest.mark.ranks(2)
+def test_recipe_without_a_loader_trains_a_language_model_as_one_process_does(hvd):
+    def loss_of(scores, labels):  # view() requires contiguous labels
+        return torch.nn.functional.cross_entropy(scores.view(-1, 5), labels.view(-1))
+
+    torch.manual_seed(0)
+    model = torch.nn.Embedding(5, 5)
+    original = deepcopy(model)
+    batches = [torch.randint(5, (2, size, 3)).unbind() for size in (4, 5, 1)]
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+    printed = []
+    names = {"hvd": hvd, "model": model, "optimizer": optimizer, "loss_of": loss_of}
+    (block,) = [each for each in manual.python("") if "in whole_batches" in each.text]
+    block.run(names | {"whole_batches": batches, "print": printed.append}, block.text)
+
+    reference = torch.optim.SGD(original.parameters(), lr=0.1)
+    for (inputs, labels), found in zip(batches, printed, strict=True):
+        reference.zero_grad()
+        loss = loss_of(original(inputs), labels)
+        loss.backward()
+        reference.step()
+        assert found == pytest.approx(loss.item())
+    torch.testing.assert_close(model.weight, original.weight)
 
 
 @CPU
