@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import math
 import operator
+import os
 import sys
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from itertools import islice, pairwise
+from pathlib import PurePath
 from typing import Any
 
 import numpy
@@ -35,8 +37,8 @@ _TOLERANCE = 1e-4  # relative difference below which floating-point rows count a
 def dataset_digest(dataset: object) -> str:
     """Returns a short string that is equal for equal datasets, in any process and on any host.
 
-    It covers the length, and evenly spaced samples of each ``Subset``, ``TensorDataset`` and
-    Hugging Face dataset in ``dataset``. Different datasets may thus have the same digest.
+    It covers the length, and evenly spaced samples of each ``Subset``, ``TensorDataset``, Hugging
+    Face dataset and list of files in ``dataset``. Different datasets may thus have the same digest.
     """
     contents = [_read(_contents, part) for part in islice(_parts(dataset), _MAX_PARTS)]
     summary = [dataset_length(dataset), *filter(None, contents)]
@@ -58,8 +60,9 @@ def warn_about_datasets(ranks: str) -> None:
         "and one rank may train on the validation samples of another. Before you create, shuffle "
         "or split the dataset, call torch.manual_seed(0), numpy.random.seed(0) and random.seed(0) "
         "on all ranks, or pass a seed to the split. If the labels or samples follow the order of a "
-        "set of strings, sort it, or start all ranks with PYTHONHASHSEED=0. If each rank has its "
-        "own data on purpose, read it with a plain DataLoader",
+        "set of strings, sort it, or start all ranks with PYTHONHASHSEED=0. Also sort the result "
+        "of os.listdir or glob, whose order differs between hosts. If each rank has its own data "
+        "on purpose, read it with a plain DataLoader",
         RuntimeWarning,
     )
 
@@ -129,7 +132,23 @@ def _contents(dataset: Any) -> list[Any]:
         return [_summarize(_tensor_rows(tensor)) for tensor in tensors]
     if _is_hugging_face(dataset):
         return [_summarize(rows) for rows in _arrow_columns(dataset)]
-    return []
+    length = dataset_length(dataset)
+    candidates = dataset, *getattr(dataset, "__dict__", {}).values()
+    return sorted(filter(None, (_file_names(each, length) for each in candidates)))
+
+
+def _file_names(items: Any, length: int | None) -> list[str]:
+    """Returns some names if ``items`` has a path, or a tuple that starts with one, for each sample.
+
+    The folders are omitted, because they may differ between the hosts.
+    """
+    if type(items) not in (list, tuple, numpy.ndarray) or dataset_length(items) != length:
+        return []
+    rows = _spaced_items(items, _MAX_ROWS)
+    paths = [row[0] if type(row) in (list, tuple) and row else row for row in rows]
+    if not all(isinstance(path, str | PurePath) for path in paths):
+        return []
+    return [os.path.basename(os.fspath(path)[-_MAX_BYTES:]) for path in paths]
 
 
 def _tensor_rows(tensor: Any) -> list[list[Any]]:

@@ -37,8 +37,8 @@ class DistributedSampler(Sampler[int]):
     Args:
         dataset: Any object with a length, the same on all ranks. The first pass warns if it finds a
             difference, as after an unseeded split. It compares the length, and samples of each
-            ``Subset``, ``TensorDataset`` and Hugging Face dataset, unless ``num_replicas`` differs
-            from ``hvd.size()``.
+            ``Subset``, ``TensorDataset``, Hugging Face dataset and list of files, unless
+            ``num_replicas`` differs from ``hvd.size()``.
         num_replicas: Number of ranks. Defaults to ``hvd.size()``.
         rank: This sampler's rank. Defaults to ``hvd.rank()``. If ``rank`` and ``num_replicas`` are
             both None, the sampler follows changes of an elastic group.

@@ -51,6 +51,12 @@ def test_split_of_tensors_is_reported(hvd):
     assert_warns_once(hvd, hvd.DistributedDataLoader(TensorDataset(training[:] / 32), 2))
 
 
+def test_files_that_the_hosts_list_in_different_orders_are_reported(hvd):
+    names = ["a.jpg", "b.jpg", "c.jpg", "d.jpg"][:: -1 if hvd.rank() else 1]
+    with pytest.warns(RuntimeWarning, match=r"different datasets.*os\.listdir or glob"):
+        train(hvd, hvd.wrap_loader(DataLoader(Transformed(names), 4)))
+
+
 def test_different_lengths_are_reported(hvd):
     assert_warns_once(hvd, hvd.DistributedDataLoader(range(15 + hvd.rank()), 2))
 

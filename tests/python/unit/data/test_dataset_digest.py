@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import numpy
 import pytest
@@ -36,6 +37,10 @@ def with_missing_column(rows):
     return rows.index_fill(1, torch.tensor(0), torch.nan)
 
 
+def files(seed, folder="data"):
+    return [f"{folder}/{index}.jpg" for index in order(seed).tolist()]
+
+
 SPLITS = {
     "length": lambda seed: range(100 + seed),
     "Subset": lambda seed: Subset(Wrapper(None), order(seed)),
@@ -49,6 +54,11 @@ SPLITS = {
     "wrapper": lambda seed: Wrapper(TensorDataset(order(seed))),
     "Subset of tensors": lambda seed: Subset(TensorDataset(order(seed)), range(50)),
     "ConcatDataset": lambda seed: ConcatDataset([range(5), TensorDataset(order(seed))]),
+    "file names": lambda seed: Wrapper(files(seed)),
+    "array of file names": lambda seed: Wrapper(numpy.array(files(seed))),
+    "paths with labels": lambda seed: Wrapper([(Path(name), 0) for name in files(seed)]),
+    "Subset of files": lambda seed: Subset(Wrapper(files(seed)), range(50)),
+    "list of files": files,
 }
 
 
@@ -69,6 +79,12 @@ def test_digest_ignores_rounding_and_memory_layout():
 def test_digest_ignores_the_cache_of_a_wrapper():
     caches = None, TensorDataset(order(0)[:10]), TensorDataset(order(1)[:10])
     assert len({dataset_digest(Wrapper(cache)) for cache in caches}) == 1
+
+
+def test_digest_ignores_the_folder_of_files_and_lists_that_may_be_caches():
+    assert dataset_digest(Wrapper(files(0, "/h1"))) == dataset_digest(Wrapper(files(0, "/h2/data")))
+    for cache in files(0)[:10], files(0)[:10] + [None] * 90, [()] * 100:
+        assert dataset_digest(Wrapper(cache)) == dataset_digest(Wrapper(None))
 
 
 def test_digest_accepts_unusual_datasets():
