@@ -20,9 +20,6 @@ def variables(cores: int) -> dict[str, str]:
         "EMULATED_CORES": str(cores),
         "OMP_NUM_THREADS": str(cores),  # as under horarun; torchrun does not limit a single rank
         "HORA_SUMMARY": "0",  # its rare analysis would be more frequent by SLOWDOWN
-        # glibc then keeps freed memory. The page faults of new gradients would outlast the step.
-        "MALLOC_TRIM_THRESHOLD_": "4000000000",
-        "MALLOC_MMAP_THRESHOLD_": "1000000000",
     }
 
 

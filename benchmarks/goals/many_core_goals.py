@@ -54,6 +54,7 @@ BACKGROUND_TENSORS = 12
 POLL_INTERVAL_S = 0.0005
 LAYERS = 24
 STEP_S = 0.05
+PAUSE_S = 0.05
 WARMUP_STEPS = 2  # DDP rebuilds its buckets in the second step
 
 BLOCKING = "blocking"
@@ -89,9 +90,12 @@ def prepare(bench: Bench, job: Ranks, layout: Layout, case: str) -> None:
 
 
 def measure_case(
-    bench: Bench, started: dict[Layout, dict[str, Ranks]], case: str
+    bench: Bench, started: dict[Layout, dict[str, Ranks]], case: str, warm: set[Ranks]
 ) -> dict[Layout, Measurement]:
-    """Lets all libraries of all layouts take turns with a case, and checks every result."""
+    """Lets all libraries of all layouts take turns with a case, and checks every result.
+
+    ``warm`` collects the jobs that have had their untimed turn with the slowdown.
+    """
     layouts = {job: layout for layout, jobs in started.items() for job in jobs.values()}
     threads = defaultdict(list)
 
@@ -113,7 +117,12 @@ def measure_case(
 
     for job, layout in layouts.items():
         prepare(bench, job, layout, case)
-    schedule = Schedule(max(layout.turns for layout in started), warmup_steps=0, pause_s=0.05)
+    # At full speed, the link was slower than one thread, so hora has not started further ones.
+    for job in (job for job in layouts if job not in warm):
+        run_step(job, PAUSE_S)
+    warm.update(layouts)
+    threads.clear()
+    schedule = Schedule(max(layout.turns for layout in started), warmup_steps=0, pause_s=PAUSE_S)
     keys = {job: f"{x.row(case)}, {name}" for x in started for name, job in started[x].items()}
     steps = time_steps(bench, {key: job for job, key in keys.items()}, schedule, run_step)
     return {
@@ -172,6 +181,7 @@ def check_targets(bench: Bench, rows: dict[str, Measurement], case: str) -> None
 def measure_group(bench: Bench, layouts: Sequence[Layout]) -> None:
     setup = Setup(layouts[0].hosts, mbit=LINK_MBIT // layouts[0].slowdown)
     rows = {}
+    warm: set[Ranks] = set()
     with emulated(bench, setup) as network, ExitStack() as stack:
         started = {
             x: stack.enter_context(
@@ -181,7 +191,7 @@ def measure_group(bench: Bench, layouts: Sequence[Layout]) -> None:
         }
         for case in CASES:
             if selected := {x: jobs for x, jobs in started.items() if bench.selects(x.row(case))}:
-                for layout, measurement in measure_case(bench, selected, case).items():
+                for layout, measurement in measure_case(bench, selected, case, warm).items():
                     rows[layout.row(case)] = measurement
                     record_row(bench, layout.row(case), measurement)
                 check_targets(bench, rows, case)
