@@ -11,6 +11,8 @@ import torch
 from hora._internal.script_warnings import warn
 from hora.torch.loader.training_counts import counts
 
+_SHALLOW_DEPTH = 4  # the batches that a prefetcher for a GPU usually reads ahead, at most
+
 
 class PrefetchCheck:
     """Follows one pass, and warns once if a use may get the part sizes of another batch.
@@ -22,7 +24,9 @@ class PrefetchCheck:
     - It keeps the batch before the latest one, as when it collects inputs for a report.
     - The pass has ended, as when the script continues to train on other data.
 
-    A call after the end always causes the warning, because it cannot refer to other data.
+    A call after the end always causes the warning, because it cannot refer to other data. So does
+    a lead of a few batches, because a prefetcher that copies them to a GPU keeps no original. A
+    needless warning for a script that skips so few is better than a silently wrong result.
 
     Attributes:
         has_ended: Whether the script has reached the end of the iterator.
@@ -85,7 +89,7 @@ class PrefetchCheck:
 
     @property
     def _is_prefetching(self) -> bool:
-        return self._is_ahead and self._is_kept
+        return self._is_ahead and (self._is_kept or self._before_use <= 1 + _SHALLOW_DEPTH)
 
     def _has_varied(self, needs_sizes: bool) -> bool:
         return len(self._divisions) > 1 and (needs_sizes or self._has_repeats)

@@ -67,8 +67,9 @@ def wrap_loader(
     - The parts differ in size, and a step lacks the rank weights because its optimizer is not an
       argument. Two zipped loaders that need different rank weights also cause a warning.
     - The parts differ in size, and the script may use a batch other than the latest one. That is
-      the case with a prefetcher, ``list(loader)`` and ``itertools.cycle``. hora misses an endless
-      prefetcher or a ``cycle`` that keeps only copies of the batches, as on a GPU.
+      the case with a prefetcher, ``list(loader)`` and ``itertools.cycle``. If only copies of the
+      batches are kept, as on a GPU, hora misses a ``cycle`` and an endless prefetcher that is
+      deeper than four batches.
 
     Args:
         loader: A ``DataLoader`` over a map-style dataset, with any sampler or batch sampler. With

@@ -465,6 +465,7 @@ READERS = {
     "prefetcher": prefetched,
     "endless prefetcher": lambda loader: prefetched(two_epochs(loader)),
     "copying prefetcher": lambda loader: prefetched(map(torch.clone, loader)),
+    "endless copying prefetcher": lambda loader: prefetched(map(torch.clone, two_epochs(loader))),
     "list": list,
     "list of copies": lambda loader: list(map(torch.clone, loader)),
     "cycle": lambda loader: itertools.islice(itertools.cycle(loader), 2 * len(loader)),
@@ -530,7 +531,7 @@ def test_loops_that_use_the_latest_batch_cause_no_warning(hvd, use):
     def skipping(count):
         return lambda loader: itertools.islice(loader, count, None)
 
-    for reader in after_statistics, with_gaps, skipping(1), skipping(5), skipping(21):
+    for reader in after_statistics, with_gaps, skipping(5), skipping(21):
         assert not warnings_of_use(hvd, reader, USES[use], [hvd.size()] * 21 + [1])
 
 
