@@ -53,7 +53,7 @@ def test_gpt_resumes_with_the_recipe_of_the_manual(four, expected, tmp_path):
 
 
 def test_streaming_recipe_of_the_manual_equals_one_process(four):
-    (recipe,) = (block.text for block in manual.python() if "DataLoader(stream" in block.text)
+    (recipe,) = (block.text for block in manual.python() if "in whole_batches" in block.text)
     for found, expected in four.call(on_rank.train_on_stream, recipe):
         assert found == pytest.approx(expected)
 

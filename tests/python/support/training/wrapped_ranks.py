@@ -14,7 +14,16 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.goals.models import SmallGPT
-from support.package.example_env import Stream
+
+
+class Stream(torch.utils.data.IterableDataset):
+    """Yields the samples of a dataset."""
+
+    def __init__(self, dataset):
+        self._samples = list(dataset)
+
+    def __iter__(self):
+        return iter(self._samples)
 
 
 def train_gpt(is_distributed, last_epoch, checkpoint=None, backend=None):
@@ -54,7 +63,7 @@ def train_on_stream(recipe):
     """Returns the weights after the manual's recipe, and those of one process."""
     torch.manual_seed(0)
     dataset = torch.utils.data.TensorDataset(torch.randn(66, 4).double(), torch.arange(66) % 3)
-    names = {"hvd": hvd, "DataLoader": torch.utils.data.DataLoader, "stream": Stream(dataset)}
+    names = {"hvd": hvd, "whole_batches": torch.utils.data.DataLoader(Stream(dataset), 64)}
     model = nn.Linear(4, 3).double()
     original = copy.deepcopy(model)
     optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
