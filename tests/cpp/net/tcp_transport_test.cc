@@ -172,6 +172,9 @@ class TcpTransportTest : public ::testing::TestWithParam<Setting> {
     if (GetParam().is_wide) options_.bind.push_back(*SocketAddress::Parse("127.0.0.2:0"));
   }
 
+  // For tests that stop a transfer halfway. PausedTransferTest does that with further threads.
+  void KeepTransfersOnThePollingThread() { options_.striping.parallel_burst_bytes = 64 * kMiB; }
+
   void Listen(int count) {
     for (int i = 0; i < count; ++i) {
       options_.rank = static_cast<int>(transports_.size());
@@ -370,11 +373,11 @@ TEST_P(TcpTransportTest, ReceivedMessagesReturnTheirCredit) {
     b.ExpectOk(receive);
   }
   const Transport::PollingScope stops_rank_1(&Rank(1));
-  EXPECT_TRUE(a.IsDone(a.Send(1, kTag, Over(sent))));
+  a.ExpectOk(a.Send(1, kTag, Over(sent)));
 }
 
 TEST_P(TcpTransportTest, SmallMessageOvertakesALargeTransferOfAnotherContext) {
-  options_.striping.parallel_burst_bytes = 64 * kMiB;  // further threads could finish in any order
+  KeepTransfersOnThePollingThread();
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1), other_a(Rank(0), 2), other_b(Rank(1), 2);
   Synchronize(a, 0, b, 1);
@@ -398,6 +401,7 @@ TEST_P(TcpTransportTest, SmallMessageOvertakesALargeTransferOfAnotherContext) {
 
 // CTest label: tsan-ci
 TEST_P(TcpTransportTest, CanceledSendIsNeverDeliveredInPart) {
+  KeepTransfersOnThePollingThread();
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
   Synchronize(a, 0, b, 1);
@@ -420,6 +424,7 @@ TEST_P(TcpTransportTest, CanceledSendIsNeverDeliveredInPart) {
 
 // CTest label: tsan-ci
 TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
+  KeepTransfersOnThePollingThread();
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
   Synchronize(a, 0, b, 1);
@@ -479,6 +484,25 @@ TEST_P(PausedTransferTest, HoldsUpOnlyItsConnectionAndItsCancellation) {
   EXPECT_TRUE(c.Await(receive).payload == other);
   a->Cancel(kOtherTag.operation);
   EXPECT_TRUE(page.IsAwaitedBy([&] { a->Cancel(kTag.operation); }));
+}
+
+// CTest label: tsan-ci
+TEST_P(PausedTransferTest, FlushedMessageOutlastsItsEndpoint) {
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1), other_b(Rank(1), 2);
+  std::optional<Port> other_a(std::in_place, Rank(0), 2);
+  Synchronize(a, 0, b, 1);
+  Bytes paused = RandomBytes(kMaxInlineBytes + 1), last = RandomBytes(100);
+  PausedPage page(paused.data());
+  const std::jthread sender([&] {
+    a->Send(1, kTag, Over(paused), /*id=*/0);
+    a->Flush();
+  });
+  ASSERT_TRUE(page.AwaitThread());
+  other_a->Send(1, kTag, Over(last));
+  page.IsAwaitedBy([&] { other_a.reset(); });
+  EXPECT_EQ(other_b.AwaitPayload(0, kTag), last);
+  EXPECT_TRUE(b.AwaitPayload(0, kTag) == paused);
 }
 
 TEST_P(PausedTransferTest, SmallMessageOvertakesTheChunksOnTheStripes) {

@@ -28,7 +28,9 @@ TransportContext* ContextTable::Find(Plane plane, std::uint64_t id) {
   return entry->second.get();
 }
 
-std::unique_ptr<TransportContext> ContextTable::Close(const TransportContext& context) {
+std::unique_ptr<TransportContext> ContextTable::Close(TransportContext& context) {
+  const auto is_own = [&](const Callback& callback) { return callback.context == &context; };
+  context.running_callbacks -= static_cast<int>(std::erase_if(due_, is_own));
   return std::move(contexts_[static_cast<std::size_t>(context.plane)][context.id]);
 }
 

@@ -55,8 +55,8 @@ class ContextTable {
 
   // Creates the context if it is new. Returns null if it has been closed.
   TransportContext* Find(Plane plane, std::uint64_t id);
-  // Returns the context, which the caller keeps until none of its callbacks is running.
-  std::unique_ptr<TransportContext> Close(const TransportContext& context);
+  // Drops the due callbacks, and returns the context, which the caller keeps until none is running.
+  std::unique_ptr<TransportContext> Close(TransportContext& context);
 
   void Complete(TransportContext& context, Completion completion);
   void Wake(TransportContext& context);

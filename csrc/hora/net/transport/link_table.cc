@@ -111,8 +111,9 @@ TransportContext& LinkTable::OpenContext(EndpointOptions options) {
 
 std::unique_ptr<TransportContext> LinkTable::CloseContext(TransportContext& context) {
   for (PeerLink* const link : links_) {
+    const bool had_frames = link->has_frames();
     link->CloseContext(context);
-    if (link->has_frames()) Activate(*link);
+    if (had_frames || link->has_frames()) Activate(*link);
   }
   return resources_.contexts.Close(context);
 }

@@ -54,6 +54,12 @@ void PeerLink::CloseContext(TransportContext& context) {
     resources_.needs_thread = true;
   }
   if (context.plane != plane_) return;
+  // An owner may flush its last message and close at once, while another thread has the connection.
+  if (sender_.has_announcements() && is_connected()) {
+    stripes_[0].connection->EndTransfer();
+    Finish();
+    FillConnections();
+  }
   CopyBorrowed(context, std::nullopt);
   sender_.CloseContext(context);
   receiver_.CloseContext(context);
