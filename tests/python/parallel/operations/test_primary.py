@@ -107,7 +107,8 @@ def test_open_file_of_rank_0_yields_its_objects_in_turn(hvd):
     for value in (1, 2):
         torch.save(value, file, _use_new_zipfile_serialization=False)
     file.seek(0)
-    assert [hvd.load_from_primary(file if hvd.rank() == 0 else None) for _ in range(2)] == [1, 2]
+    own = file if hvd.rank() == 0 else None
+    assert [hvd.load_from_primary(own, weights_only=False) for _ in range(2)] == [1, 2]
 
 
 def test_safetensors_file_is_loaded_as_by_torch_load(hvd, folder):
@@ -125,10 +126,12 @@ def test_every_rank_raises_the_error_of_rank_0(hvd, folder):
     if hvd.rank() > 0:
         torch.save(1, folder / "missing")
     (closed := io.BytesIO()).close()
+    with pytest.raises((EOFError, pickle.UnpicklingError)) as empty:  # depends on PyTorch's release
+        torch.load(folder / "empty")
     errors = {
         folder / "missing": (FileNotFoundError, "rank0/missing"),
         folder: (IsADirectoryError, "rank0"),
-        folder / "empty": (EOFError, None),
+        folder / "empty": (empty.type, None),
         closed: (ValueError, "closed file"),
         None: (AttributeError, "read"),
     }
