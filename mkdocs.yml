@@ -90,6 +90,7 @@ nav:
           - reference/errors.md
       - reference/commands.md
       - Environment variables: variables.md
+      - reference/wrap-optimizer.md
       - reference/torch-distributed.md
       - reference/launchers.md
       - reference/fault-tolerance.md
