@@ -73,7 +73,6 @@ nav:
       - Process sets: concepts/process-sets.md
       - Threading: concepts/threading.md
       - Commits and recovery: concepts/recovery.md
-      - Accounting: concepts/accounting.md
       - Patches: concepts/patches.md
       - Gloo and MPI: concepts/plugins.md
       - GPU internals: concepts/gpus.md
