@@ -39,6 +39,7 @@ gpu_step(np4 np4-staged ${horarun} -np 4 --gpu-backend staged ${pytest} tests/gp
 gpu_step(np4 np4-staged-parallel ${horarun} -np 4 --gpu-backend staged ${pytest} --device=cuda
          tests/python/parallel/operations/test_operations.py
          tests/python/parallel/operations/test_gather_scatter.py
+         tests/python/parallel/optimizer/test_gradients.py::test_accumulation_matches_one_process
          tests/python/parallel/optimizer/test_optimizer.py)
 
 # One test is too large for compute-sanitizer, and NcclGpuTest runs NCCL's own kernels.

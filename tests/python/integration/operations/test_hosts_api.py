@@ -16,6 +16,7 @@ PARALLEL = Path(__file__).parents[2] / "parallel"
 LAYERED_TESTS = (
     "operations/test_process_sets.py",
     "optimizer/test_optimizer.py",
+    "optimizer/test_gradients.py::test_accumulation_matches_one_process",
     "algorithms/test_adasum.py",
     "algorithms/test_sharded_update.py",
 )

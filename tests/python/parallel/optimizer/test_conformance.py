@@ -18,6 +18,7 @@ import pytest
 import torch
 from hora.errors import DivergenceWarning
 from support.operations.rank_values import same_bits
+from support.training.networks import assert_close
 from torch import nn
 
 pytestmark = [
@@ -179,10 +180,6 @@ class Training:
         values = self.run(steps).flush().values()
         expected = torch.tensor([1.0, 2.0] if self.model["vector"].is_complex() else [1.0])
         assert (values.view(-1, len(expected)) - expected).abs().mean() < 0.2, values
-
-
-def assert_close(actual, expected, atol=1e-5):
-    torch.testing.assert_close(actual, expected, rtol=0, atol=atol)
 
 
 # --- synchronous settings equal plain averaging ---

@@ -8,6 +8,7 @@ import os
 import pytest
 import torch
 from support.operations.rank_values import same_bits
+from support.training.networks import network
 from torch import nn
 
 pytestmark = pytest.mark.cpu_only("symmetric memory is CPU memory")
@@ -15,11 +16,8 @@ pytestmark = pytest.mark.cpu_only("symmetric memory is CPU memory")
 STEPS = 5
 
 
-def network(seed=0):
-    torch.manual_seed(seed)
-    return nn.Sequential(
-        nn.Linear(12, 333), nn.Tanh(), nn.Linear(333, 97), nn.Linear(97, 3).double()
-    )
+def model_with_two_dtypes():
+    return network([12, 333, 97]).append(nn.Linear(97, 3).double())
 
 
 def forward(model, inputs):
@@ -103,7 +101,7 @@ LOOPS = [plain, zeroing_in_place, clipping, accumulating, replacing, skipping]
 
 
 def train(hvd, loop, **options):
-    model = network()
+    model = model_with_two_dtypes()
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), **options)
     for step in range(STEPS):
         loop(hvd, model, optimizer, step)
@@ -169,7 +167,7 @@ def test_views_match_with_other_options(hvd, options):
 
 
 def test_views_keep_their_aligned_addresses(hvd):
-    model = network()
+    model = model_with_two_dtypes()
     optimizer = hvd.DistributedOptimizer(sgd(model), gradient_as_bucket_view=True)
     addresses = []
     for step in range(3):
@@ -230,7 +228,7 @@ def test_views_match_in_a_process_set(hvd):
 @pytest.mark.parametrize("overflows", [False, True])
 def test_views_match_with_grad_scaler(hvd, overflows):
     def run(**options):
-        model = network()
+        model = model_with_two_dtypes()
         optimizer = hvd.DistributedOptimizer(sgd(model), **options)
         scaler = torch.amp.GradScaler("cpu", init_scale=256.0)
         for step in range(STEPS):

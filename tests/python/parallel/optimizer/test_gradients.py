@@ -9,15 +9,12 @@ import pytest
 import torch
 from hora.errors import MismatchError, UsageError
 from support.operations.rank_values import assert_same_everywhere, seeded
+from support.training.networks import assert_close, network
 from support.training.small_model import small_loss, small_model, wrapped
 from torch import nn
 
 STEPS = 6
-
-
-def network(seed=0):
-    torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(12, 16), nn.Tanh(), nn.Linear(16, 4))
+WIDTHS = 12, 16, 4
 
 
 def local_batch(rank, step):
@@ -35,7 +32,7 @@ def sgd(model):
 
 def train_reference(ranks, passes=1, steps=STEPS):
     """Returns the model that one process trains with the mean of these ranks' gradients."""
-    model = network()
+    model = network(WIDTHS)
     optimizer = sgd(model)
     for step in range(steps):
         optimizer.zero_grad()
@@ -49,7 +46,7 @@ def train_reference(ranks, passes=1, steps=STEPS):
 
 
 def train(hvd, passes=1, steps=STEPS, **options):
-    model = network()
+    model = network(WIDTHS)
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), **options)
     for step in range(steps):
         optimizer.zero_grad()
@@ -59,16 +56,11 @@ def train(hvd, passes=1, steps=STEPS, **options):
     return model
 
 
-def assert_close(model, other, **tolerance):
-    for actual, expected in zip(model.parameters(), other.parameters(), strict=True):
-        torch.testing.assert_close(actual, expected, **tolerance)
-
-
 @pytest.mark.depends_on_size
 @pytest.mark.parametrize("groups", [None, 1, 2, "lists"])
 @pytest.mark.parametrize("predivide", [1.0, 2.0])
 def test_grouped_gradients_match_one_process(hvd, groups, predivide):
-    model = network()
+    model = network(WIDTHS)
     if groups == "lists":
         chosen = list(model.parameters())
         groups = [[chosen[0], chosen[3]]]
@@ -176,30 +168,32 @@ def test_sparse_and_dense_gradients_mismatch(hvd):
     optimizer.step()
 
 
-@pytest.mark.parametrize("how", ["no_sync", "backward_passes_per_step", "both"])
-def test_accumulation_matches_one_process(hvd, how):
-    model = network()
+@pytest.mark.parametrize(
+    ("passes_in_no_sync", "passes_per_step"),
+    [
+        pytest.param(2, 1, id="no_sync"),
+        pytest.param(
+            0,
+            2,
+            id="backward_passes_per_step",
+            marks=[pytest.mark.torch_api, pytest.mark.torch_version, pytest.mark.depends_on_size],
+        ),
+        pytest.param(1, 2, id="both"),
+    ],
+)
+def test_accumulation_matches_one_process(hvd, passes_in_no_sync, passes_per_step):
+    model = network(WIDTHS)
     optimizer = hvd.DistributedOptimizer(
-        sgd(model),
-        model.named_parameters(),
-        backward_passes_per_step=2 if how != "no_sync" else 1,
+        sgd(model), model.named_parameters(), backward_passes_per_step=passes_per_step
     )
-    passes = 3 if how != "backward_passes_per_step" else 2
-    for step in range(3):
+    passes, steps = passes_in_no_sync + passes_per_step, 22
+    for step in range(steps):
         optimizer.zero_grad()
-        batches = [
-            local_batch(hvd.rank(), step * passes + backward_pass)
-            for backward_pass in range(passes)
-        ]
-        while batches:
-            inputs = batches.pop(0)
-            if how == "backward_passes_per_step" or len(batches) < (2 if how == "both" else 1):
-                loss_of(model, inputs).backward()
-            else:
-                with optimizer.no_sync():
-                    loss_of(model, inputs).backward()
+        for index in range(passes):
+            with optimizer.no_sync() if index < passes_in_no_sync else contextlib.nullcontext():
+                loss_of(model, local_batch(hvd.rank(), step * passes + index)).backward()
         optimizer.step()
-    assert_close(model, train_reference(range(hvd.size()), passes=passes, steps=3))
+    assert_close(model, train_reference(range(hvd.size()), passes, steps))
     assert_same_everywhere(hvd, model)
 
 
@@ -222,8 +216,8 @@ def test_ranks_outside_the_process_set_train_locally(hvd):
 @pytest.mark.parametrize("groups", [None, 2])
 def test_joined_ranks_are_left_out_of_the_mean(hvd, groups):
     """Rank r has r + 1 batches. Each step averages over the ranks that still have one."""
-    model = network()
-    reference = network()
+    model = network(WIDTHS)
+    reference = network(WIDTHS)
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), groups=groups)
     plain = sgd(reference)
     for step in range(hvd.rank() + 1):
@@ -245,25 +239,25 @@ def test_gan_with_two_optimizers_stays_synchronized(hvd):
     torch.manual_seed(0)
     networks = nn.Linear(4, 6), nn.Linear(6, 1)
     optimizers = [
-        hvd.DistributedOptimizer(sgd(network), network.named_parameters()) for network in networks
+        hvd.DistributedOptimizer(sgd(model), model.named_parameters()) for model in networks
     ]
     hvd.broadcast_parameters(networks[0])
     hvd.broadcast_parameters(networks[1], process_set=hvd.global_process_set)
     for step in range(6):
         active = step % 2
-        for network, is_active in zip(networks, (active == 0, active == 1), strict=True):
-            network.requires_grad_(is_active)
+        for model, is_active in zip(networks, (active == 0, active == 1), strict=True):
+            model.requires_grad_(is_active)
         for optimizer in optimizers:
             optimizer.zero_grad()
         inputs = local_batch(hvd.rank(), step)[:, :4]
         networks[1](networks[0](inputs)).mean().backward()
         optimizers[active].step()
-    for network in networks:
-        assert_same_everywhere(hvd, network)
+    for model in networks:
+        assert_same_everywhere(hvd, model)
 
 
 def test_compiled_module_matches_one_process(hvd):
-    model = network()
+    model = network(WIDTHS)
     reference = train_reference(range(hvd.size()), steps=3)
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), groups=1)
     compiled = torch.compile(model, backend="aot_eager")

@@ -15,6 +15,7 @@ import torch
 from hora.errors import PeerFailedError, UsageError
 from support.jobs.waiting import wait_until
 from support.operations.rank_values import assert_same_everywhere, same_bits, seeded
+from support.training.networks import assert_close, network
 from support.training.small_model import small_loss, small_model, wrapped
 from torch import nn
 
@@ -22,24 +23,13 @@ pytestmark = [pytest.mark.torch_version, pytest.mark.torch_api]
 
 BATCH = 64
 STEPS = 22
+WIDTHS = 20, 32, 16, 5
 
 
 @pytest.fixture(autouse=True)
 def require_even_split(hvd):
     if BATCH % hvd.size():
         pytest.skip(f"{hvd.size()} ranks do not share a batch of {BATCH} evenly")
-
-
-def network(seed=0):
-    torch.manual_seed(seed)
-    return nn.Sequential(
-        nn.Linear(20, 32),
-        nn.ReLU(),
-        nn.Linear(32, 16),
-        nn.ReLU(),
-        nn.Linear(16, 5),
-        nn.LogSoftmax(1),
-    )
 
 
 def data():
@@ -60,20 +50,19 @@ def sgd(model):
     return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=1e-3)
 
 
-def backward(model, inputs, labels, passes=1):
-    for x, y in zip(inputs.chunk(passes), labels.chunk(passes), strict=True):
-        loss = nn.functional.nll_loss(model(x), y)
-        loss.backward()
+def backward(model, inputs, labels):
+    loss = nn.functional.cross_entropy(model(inputs), labels)
+    loss.backward()
     return loss
 
 
-def train(model, optimizer, samples, passes=1, with_closure=False, finish=None):
+def train(model, optimizer, samples, with_closure=False, finish=None):
     for inputs, labels in samples:
         optimizer.zero_grad()
         if with_closure:
             optimizer.step(partial(backward, model, inputs, labels))
             continue
-        backward(model, inputs, labels, passes)
+        backward(model, inputs, labels)
         if finish is None:
             optimizer.step()
         else:
@@ -82,21 +71,16 @@ def train(model, optimizer, samples, passes=1, with_closure=False, finish=None):
 
 
 def distributed(hvd, make=sgd, **options):
-    model = network(seed=hvd.rank())  # different, until the broadcast
+    model = network(WIDTHS, nn.ReLU, seed=hvd.rank())  # different, until the broadcast
     hvd.broadcast_parameters(model)
     return model, hvd.DistributedOptimizer(make(model), model.named_parameters(), **options)
-
-
-def assert_close(model, other, tolerance=1e-5):
-    for (name, p), q in zip(model.named_parameters(), other.parameters(), strict=True):
-        assert (p - q).abs().max().item() <= tolerance, name
 
 
 @pytest.mark.depends_on_size
 @pytest.mark.depends_on_backend
 @pytest.mark.parametrize("with_closure", [False, True])
 def test_an_epoch_equals_one_process(hvd, with_closure):
-    reference = network()
+    reference = network(WIDTHS, nn.ReLU)
     train(reference, sgd(reference), batches())
     results = []
     for _ in range(2):
@@ -110,27 +94,17 @@ def test_an_epoch_equals_one_process(hvd, with_closure):
 
 
 @pytest.mark.depends_on_size
-def test_accumulation_matches_one_process(hvd):
-    reference = network()
-    train(reference, sgd(reference), batches(), passes=2)
-    model, optimizer = distributed(hvd, backward_passes_per_step=2)
-    train(model, optimizer, batches(hvd.rank(), hvd.size()), passes=2)
-    assert_close(model, reference)
-    assert_same_everywhere(hvd, model)
-
-
-@pytest.mark.depends_on_size
 @pytest.mark.parametrize("options", [{"gradient_predivide_factor": 2.0}, {"op": "Sum"}])
 def test_predivide_and_sum_match_average(hvd, options):
     options = {key: hvd.Sum if value == "Sum" else value for key, value in options.items()}
     scale = 1.0 / hvd.size() if "op" in options else 1.0
-    reference = network()
+    reference = network(WIDTHS, nn.ReLU)
     train(reference, sgd(reference), batches())
-    model = network()
+    model = network(WIDTHS, nn.ReLU)
     optimizer = hvd.DistributedOptimizer(sgd(model), **options)
     for inputs, labels in batches(hvd.rank(), hvd.size()):
         optimizer.zero_grad()
-        (scale * nn.functional.nll_loss(model(inputs), labels)).backward()
+        (scale * nn.functional.cross_entropy(model(inputs), labels)).backward()
         optimizer.step()
     assert_close(model, reference)
 
@@ -147,7 +121,7 @@ def test_clipping_matches_one_process(hvd):
         with optimizer.skip_synchronize():
             optimizer.step()
 
-    reference = network()
+    reference = network(WIDTHS, nn.ReLU)
     train(reference, sgd(reference), batches(), finish=clip_local)
     model, optimizer = distributed(hvd)
     train(model, optimizer, batches(hvd.rank(), hvd.size()), finish=clip_distributed)
@@ -165,7 +139,7 @@ def test_lbfgs_stays_identical_on_all_ranks(hvd):
 
     def closure():
         optimizer.zero_grad()
-        loss = nn.functional.nll_loss(model(inputs), labels)
+        loss = nn.functional.cross_entropy(model(inputs), labels)
         loss.backward()
         return loss
 
@@ -211,7 +185,7 @@ def test_training_continues_identically_from_a_copy(hvd, how):
 
 
 def test_the_state_of_a_wrapped_optimizer_is_kept(hvd):
-    reference = network()
+    reference = network(WIDTHS, nn.ReLU)
     optimizer = sgd(reference)
     train(reference, optimizer, list(batches())[:4])
     model = copy.deepcopy(reference)

@@ -9,13 +9,11 @@ import pytest
 import torch
 from hora.errors import MismatchError, UsageError
 from support.operations.rank_values import same_bits, seeded
+from support.training.networks import network
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-
-def network(seed=1):
-    torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 2))
+WIDTHS = 4, 4, 2
 
 
 def loss_of(model, hvd):
@@ -64,7 +62,7 @@ def test_parameters_with_equal_first_values_are_distinguished(hvd, dtype):
 
 @pytest.mark.ranks(2)
 def test_reordered_optimizers_are_rejected(hvd):
-    models = [network(), nn.Linear(4, 2)]
+    models = [network(WIDTHS), nn.Linear(4, 2)]
     order = models if hvd.rank() == 0 else models[::-1]
     made = {id(model): wrapped(hvd, model) for model in order}
     loss_of(models[0], hvd).backward()
@@ -89,7 +87,7 @@ def test_reordering_is_detected_despite_a_rank_local_parameter(hvd):
 
 
 def test_named_parameters_may_be_in_any_order(hvd):
-    model = network()
+    model = network(WIDTHS)
     named = list(model.named_parameters())
     if hvd.rank() == 1:
         named.reverse()
@@ -102,7 +100,7 @@ def test_named_parameters_may_be_in_any_order(hvd):
 @pytest.mark.ranks(2)
 def test_ranks_outside_the_process_set_have_a_state_dict(hvd):
     first = hvd.add_process_set([0])
-    optimizer = wrapped(hvd, network(), process_set=first)
+    optimizer = wrapped(hvd, network(WIDTHS), process_set=first)
     assert optimizer.state_dict().keys() == {"state", "param_groups"}
     hvd.remove_process_set(first)
 
@@ -224,7 +222,7 @@ def test_attributes_and_options_reach_the_wrapped_optimizer(hvd):
 
 
 def test_wrapper_is_an_instance_of_the_wrapped_class(hvd):
-    optimizer = hvd.DistributedOptimizer(Noisy(network().parameters(), lr=1.0))
+    optimizer = hvd.DistributedOptimizer(Noisy(network(WIDTHS).parameters(), lr=1.0))
     assert isinstance(optimizer, Noisy)
     assert isinstance(optimizer, hvd.DistributedOptimizer)
     assert not isinstance(optimizer, torch.optim.Adam)
@@ -237,7 +235,7 @@ def test_wrapper_is_an_instance_of_the_wrapped_class(hvd):
 
 def test_optimizer_can_be_rebuilt_from_the_wrappers_dict(hvd):
     """Lightning before 2.0 builds its wrapper from ``__dict__`` and the base of ``__class__``."""
-    model = network()
+    model = network(WIDTHS)
     optimizer = wrapped(hvd, model)
 
     class Rebuilt:
@@ -285,8 +283,8 @@ class SharpnessAware(torch.optim.Optimizer):
 
 @pytest.mark.parametrize("with_closure", [False, True])
 def test_sharpness_aware_minimization_matches_one_process(hvd, with_closure):
-    model = network()
-    reference = network()
+    model = network(WIDTHS)
+    reference = network(WIDTHS)
     optimizer = hvd.DistributedOptimizer(SharpnessAware(model.parameters(), lr=0.1))
     reference_optimizer = SharpnessAware(reference.parameters(), lr=0.1)
 
@@ -325,7 +323,7 @@ def form_gpu_buckets(optimizer):
 
 
 def test_error_names_a_second_optimizer_that_sums(hvd):
-    model = network()
+    model = network(WIDTHS)
     first, second = (wrapped(hvd, model, op=hvd.Sum) for _ in range(2))
     loss_of(model, hvd).backward()
     with pytest.raises(UsageError, match="belongs to two distributed optimizers"):
@@ -346,7 +344,7 @@ def test_error_names_reentrant_checkpointing(hvd):
 
 
 def test_error_names_a_hook_registered_late(hvd):
-    model = network()
+    model = network(WIDTHS)
     optimizer = wrapped(hvd, model, overlap=True, gradient_as_bucket_view=True)
     form_gpu_buckets(optimizer)
 
@@ -365,7 +363,7 @@ def test_message_names_ddp(hvd, tmp_path, is_in_place):
         "gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1
     )
     try:
-        model = nn.parallel.DistributedDataParallel(network())
+        model = nn.parallel.DistributedDataParallel(network(WIDTHS))
         optimizer = wrapped(hvd, model, overlap=is_in_place, gradient_as_bucket_view=is_in_place)
         form_gpu_buckets(optimizer)
         loss_of(model, hvd).backward()
@@ -392,7 +390,7 @@ def test_horovod_methods_can_be_copied_into_another_class(hvd, is_extended):
     methods = dict(_DistributedOptimizer.__dict__)
     if is_extended:
         methods["_allreduce_grad_async"] = count
-    models = network(), network()
+    models = network(WIDTHS), network(WIDTHS)
     kind = type("SGD", (torch.optim.SGD,), methods)
     groups = torch.optim.SGD(models[0].parameters(), lr=0.1).param_groups
     take_steps(models[0], kind(groups, models[0].named_parameters()), hvd)
@@ -434,7 +432,7 @@ def test_subclass_can_replace_horovods_hooks(hvd, monkeypatch):
             self._handles.clear()
             super(self._held.__class__, self._held).step()
 
-    models = network(), network()
+    models = network(WIDTHS), network(WIDTHS)
     inner = torch.optim.SGD(models[0].parameters(), lr=0.1)
     assert isinstance(horovod.DistributedOptimizer(inner), hvd.DistributedOptimizer)
     monkeypatch.setattr(horovod._DistributedOptimizer, "_register_hooks", lambda self: None)
@@ -448,7 +446,7 @@ def test_subclass_can_replace_horovods_hooks(hvd, monkeypatch):
 
 
 def test_options_are_readable_as_attributes(hvd):
-    model = network()
+    model = network(WIDTHS)
     optimizer = wrapped(hvd, model)
     options = optimizer.op, optimizer.gradient_predivide_factor, optimizer.sparse_as_dense
     assert options == (hvd.Average, 1.0, False)

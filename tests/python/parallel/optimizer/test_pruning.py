@@ -5,13 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 from hora.errors import MismatchError
-from torch import nn
+from support.training.networks import network
 from torch.nn.utils import prune
 
-
-def network():
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(40, 60), nn.Tanh(), nn.Linear(60, 8))
+WIDTHS = 40, 60, 8
 
 
 def wrapped(hvd, model, **options):
@@ -35,7 +32,7 @@ def train_and_prune(hvd, **options):
 
     Returns the parameters, the bytes per step in each phase, and the number of pruned elements.
     """
-    model = network()
+    model = network(WIDTHS)
     if "pruned" in options:
         options["pruned"] = model
     optimizer = wrapped(hvd, model, check_replicas=False, **options)  # checksums add bytes
@@ -73,7 +70,7 @@ def test_only_unpruned_elements_are_sent(hvd, algorithm):
 
 @pytest.mark.parametrize("groups", [None, 1])
 def test_pruning_works_with_codecs_weights_and_checkpoints(hvd, groups):
-    model = network()
+    model = network(WIDTHS)
     prune.random_unstructured(model[0], "weight", 0.5)
     codec = hvd.Int8(inside_hosts=True, min_numel=1)
     optimizer = wrapped(hvd, model, compression=codec, pruned=model, groups=groups)
@@ -94,7 +91,7 @@ def test_pruning_works_with_codecs_weights_and_checkpoints(hvd, groups):
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("algorithm", ["AllReduce", "LocalSGD"])
 def test_different_masks_raise_with_a_hint(hvd, algorithm):
-    model = network()
+    model = network(WIDTHS)
     strategy = hvd.AllReduce() if algorithm == "AllReduce" else hvd.LocalSGD(every=1)
     optimizer = wrapped(hvd, model, pruned=model, algorithm=strategy)
     torch.manual_seed(hvd.rank())
@@ -107,7 +104,7 @@ def test_different_masks_raise_with_a_hint(hvd, algorithm):
 
 @pytest.mark.ranks(2)
 def test_shape_mismatch_without_masks_has_no_pruning_hint(hvd):
-    optimizer = wrapped(hvd, network(), algorithm=hvd.Strategy())
+    optimizer = wrapped(hvd, network(WIDTHS), algorithm=hvd.Strategy())
     with pytest.raises(MismatchError) as caught:
         optimizer._strategy.reducer.combine([("uneven", torch.ones(1 + hvd.rank()))])
     assert "prun" not in str(caught.value)

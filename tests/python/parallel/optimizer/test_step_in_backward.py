@@ -8,15 +8,15 @@ import pytest
 import torch
 from hora.errors import UsageError
 from support.operations.rank_values import device_type, same_bits, seeded
+from support.training.networks import network
 from torch import nn
 
 STEPS = 4
 WIDTH = 700  # a layer's weight fills half a bucket
 
 
-def network(layers=8):
-    torch.manual_seed(0)
-    return nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
+def linear_layers(count):
+    return network([WIDTH] * (count + 1), activation=None)
 
 
 def local_batch(rank, step):
@@ -29,7 +29,7 @@ def loss_of(model, rank, step):
 
 
 def train(hvd, make, passes=1, **options):
-    model = network()
+    model = linear_layers(8)
     inner = make(model.parameters())
     schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.9)
     optimizer = hvd.DistributedOptimizer(inner, backward_passes_per_step=passes, **options)
@@ -69,7 +69,7 @@ def test_few_gradients_exist_at_a_time(hvd):
     """Counts the gradients at the end of the backward pass, when the first layer's is ready."""
 
     def gradients_at_the_end(**options):
-        model = network(layers=12)
+        model = linear_layers(12)
         inner = torch.optim.SGD(model.parameters(), lr=0.01)
         optimizer = hvd.DistributedOptimizer(inner, **options)
         seen = []
@@ -90,7 +90,7 @@ def test_few_gradients_exist_at_a_time(hvd):
 @pytest.mark.ranks(2)
 def test_result_matches_with_layers_that_some_ranks_skip(hvd):
     def run(**options):
-        model = network(layers=6)
+        model = linear_layers(6)
         inner = torch.optim.SGD(model.parameters(), lr=0.01)
         optimizer = hvd.DistributedOptimizer(inner, **options)
         for step in range(STEPS):
@@ -106,7 +106,7 @@ def test_result_matches_with_layers_that_some_ranks_skip(hvd):
 
 def test_result_matches_with_compression_copies_and_added_parameters(hvd):
     def run(**options):
-        model = network(layers=3)
+        model = linear_layers(3)
         more = nn.Parameter(torch.ones(WIDTH))
         inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5)
         optimizer = hvd.DistributedOptimizer(inner, compression=hvd.Compression.bf16, **options)
@@ -124,7 +124,7 @@ def test_result_matches_with_compression_copies_and_added_parameters(hvd):
 
 
 def test_features_that_need_all_gradients_are_rejected(hvd):
-    model = network(layers=2)
+    model = linear_layers(2)
 
     def make(**options):
         inner = torch.optim.SGD(model.parameters(), lr=0.01)

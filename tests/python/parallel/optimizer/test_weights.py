@@ -7,12 +7,14 @@ import torch
 from hora.errors import MismatchError, UsageError
 from hora.torch.optimizer.reducer.votes import VOTE_BITS
 from support.operations.rank_values import same_bits, seeded
+from support.training.networks import assert_close
 from torch import nn
 from torch.nn.functional import cross_entropy
 
 SIZES = 5, 8, 1, 18  # of the ranks' batches
 CLASSES = 3
 WORDS = 12
+ATOL = 1e-6
 
 
 class Classifier(nn.Module):
@@ -46,11 +48,6 @@ def reference_step(batches, lr=0.5, model=None):
     return model
 
 
-def assert_close(model, expected):
-    for actual, target in zip(model.parameters(), expected.parameters(), strict=True):
-        torch.testing.assert_close(actual, target, rtol=0, atol=1e-6)
-
-
 @pytest.mark.depends_on_size
 @pytest.mark.parametrize(
     "options",
@@ -72,7 +69,7 @@ def test_weighted_step_matches_one_process(hvd, options):
     optimizer.set_weight(len(batch[0]))
     loss_of(model, batch).backward()
     optimizer.step()
-    assert_close(model, reference_step([batch_of(rank) for rank in range(hvd.size())]))
+    assert_close(model, reference_step([batch_of(rank) for rank in range(hvd.size())]), ATOL)
 
 
 def test_weight_covers_several_backward_passes(hvd):
@@ -89,7 +86,9 @@ def test_weight_covers_several_backward_passes(hvd):
     for batch in local:
         (loss_of(model, batch, reduction="sum") / tokens).backward()
     optimizer.step()
-    assert_close(model, reference_step([batch for batches in all_batches for batch in batches]))
+    assert_close(
+        model, reference_step([batch for batches in all_batches for batch in batches]), ATOL
+    )
 
 
 def test_incomplete_accumulation_is_reduced_by_step(hvd):
@@ -111,7 +110,7 @@ def test_incomplete_accumulation_is_reduced_by_step(hvd):
         reference_step(
             [batch_of(rank, index, 4) for rank in ranks for index in indices], model=reference
         )
-    assert_close(model, reference)
+    assert_close(model, reference, ATOL)
     numel = sum(parameter.numel() for parameter in model.parameters())
     assert sent[1] == sent[2] == 4 * (numel + VOTE_BITS)
 
@@ -139,7 +138,7 @@ def test_ranks_without_data_do_not_affect_the_others(hvd, sparse):
             reference_optimizer.step()
         optimizer.step()
         if step == 7 and not sparse and hvd.size() <= 4:
-            assert_close(model, reference)
+            assert_close(model, reference, ATOL)
     flat = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
     assert same_bits(hvd.broadcast(flat, 0), flat)
 

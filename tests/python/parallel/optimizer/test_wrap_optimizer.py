@@ -1,12 +1,10 @@
-"""With wrap_optimizer, an unedited loop has the gradients and the weights of one process."""
+"""The options, errors and warnings of wrap_optimizer. test_ordinary_loops.py has more loops."""
 
 from __future__ import annotations
 
 import copy
 import gc
-import pickle
 import sys
-import threading
 import weakref
 from contextlib import nullcontext
 
@@ -14,10 +12,10 @@ import pytest
 import torch
 from hora.errors import DivergenceWarning
 from support.training import wrapped_loops
+from support.training.loop_comparison import Run, batch, compare, gradients, make_model, sgd
 from support.training.training_loops import COUNT
 from torch import nn
 from torch.testing import assert_close
-from torch.utils.checkpoint import checkpoint
 
 pytestmark = [
     pytest.mark.torch_api,
@@ -30,404 +28,6 @@ SEVERAL = pytest.mark.ranks(2)
 @pytest.fixture(params=[True, False], ids=["overlap", "no overlap"])
 def overlap(request):
     return request.param
-
-
-def make_model():
-    return nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))
-
-
-def sgd(module):
-    return torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.9, weight_decay=0.1)
-
-
-def batch(rank, step=0):
-    return (torch.arange(8.0).view(2, 4) * (1 + rank) + step).sin()
-
-
-def gradients(model):
-    return [copy.deepcopy(parameter.grad) for parameter in model.parameters()]
-
-
-class Run:
-    """One side of a comparison: this rank, or one process with the batches of all ranks."""
-
-    def __init__(self, hvd, options):
-        self.hvd = hvd
-        self.options = options
-        self.is_distributed = options is not None
-        self.ranks = [hvd.rank()] if self.is_distributed else range(hvd.size())
-        self.seen = []
-        torch.manual_seed(self.ranks[0])
-        self.model = make_model()
-
-    def optimizer(self, part=None, model=None, **options):
-        optimizer = sgd(part or self.model)
-        if not self.is_distributed:
-            return optimizer
-        return self.hvd.wrap_optimizer(optimizer, model or self.model, **self.options, **options)
-
-    def loss(self, step, forward=None):
-        forward = forward or (lambda x, _: self.model(x))
-        losses = [forward(batch(rank, step), rank).square().mean() for rank in self.ranks]
-        return sum(losses) / len(losses)
-
-    def clip(self):
-        self.seen.append(gradients(self.model))
-        nn.utils.clip_grad_norm_(self.model.parameters(), 0.1)
-
-    def train(self, *optimizers, forward=None, passes=1):
-        for step in range(3):
-            self.model.zero_grad()
-            for index in range(passes):
-                self.loss(step + index, forward).backward()
-            self.clip()
-            for optimizer in optimizers:
-                optimizer.step()
-
-
-def compare(hvd, loop, **options):
-    results = []
-    for each in (options, None):
-        loop(run := Run(hvd, each))
-        results.append([run.seen, [x for x in run.model.parameters() if type(x) is nn.Parameter]])
-    assert_close(*results)
-
-
-def undeclared_accumulation(run):
-    run.train(run.optimizer(), passes=3)
-
-
-def declared_accumulation(run):
-    run.train(run.optimizer(backward_passes_per_step=3), passes=3)
-
-
-def unused_layers(run):
-    run.train(run.optimizer(), forward=lambda x, rank: run.model[min(rank, 1)](x))
-
-
-def each_rank_reaches_another_optimizer(run):
-    run.train(*map(run.optimizer, run.model), forward=lambda x, rank: run.model[rank % 2](x))
-
-
-def optimizers_share_a_layer(run):
-    parts = run.model[:2], run.model[1:]
-    run.train(*(run.optimizer(part, part) for part in parts))
-
-
-def optimizer_holds_a_part_of_the_model(run):
-    run.train(run.optimizer(run.model[2]))
-
-
-def optimizer_holds_more_than_the_model(run):
-    run.train(run.optimizer(model=run.model[0]))
-
-
-def shared_block_with_reentrant_checkpoints(run):
-    def forward(x, rank):
-        x = run.model[0](x)
-        for _ in range(1 + 2 * rank):
-            x = checkpoint(run.model[1], x, use_reentrant=True)
-        return run.model[2](x)
-
-    run.train(run.optimizer(), forward=forward)
-
-
-def lazy_layers(run):
-    run.model = nn.Sequential(nn.LazyLinear(3), nn.LazyLinear(2))
-    run.train(run.optimizer(), forward=lambda x, _: run.model[0](x))
-    run.train(run.optimizer())
-
-
-def later_hook_changes_a_gradient(run):
-    def halve(parameter):
-        parameter.grad.mul_(0.5)
-
-    optimizer = run.optimizer()
-    run.model[1].weight.register_post_accumulate_grad_hook(halve)
-    run.train(optimizer)
-
-
-def only_an_earlier_pass_reaches_an_optimizer(run):
-    first, second = run.optimizer(run.model[0]), run.optimizer(run.model[1])
-    with first.no_sync() if run.is_distributed else nullcontext():
-        run.loss(0, lambda x, _: run.model[0](x)).backward()
-    run.loss(1, lambda x, _: run.model[1](x)).backward()
-    run.clip()
-    first.step()
-    second.step()
-
-
-def fail(_gradient):
-    raise MemoryError
-
-
-def pass_raises(run):
-    def forward(x, _):
-        return run.model[1:](x + hidden)
-
-    optimizer = run.optimizer()
-    for step in range(3):
-        hidden = run.model[0].bias * 1
-        hidden.register_hook(fail)
-        with pytest.raises(MemoryError):
-            run.loss(step, forward).backward()
-        run.clip()
-        for parameter in run.model[step:].parameters() if step else ():
-            parameter.grad.data.zero_()
-        run.loss(step).backward()
-        run.clip()
-        optimizer.step()
-
-
-def assigned_gradients(run):
-    optimizer = run.optimizer()
-    weight = run.model[0].weight
-    (weight.grad,) = torch.autograd.grad(run.loss(0), weight)
-    optimizer.step()
-    run.loss(1).backward()
-    weight.grad = weight.grad + torch.autograd.grad(run.loss(2), weight)[0]
-    optimizer.step()
-
-
-def closure(run):
-    def evaluate():
-        optimizer.zero_grad()
-        (loss := run.loss(0)).backward()
-        run.clip()
-        return loss
-
-    optimizer = run.optimizer()
-    for _ in range(2):
-        optimizer.step(evaluate)
-
-
-def copied_and_pickled(run):
-    optimizer = run.optimizer(run.model[1:])
-    for duplicate in (copy.deepcopy, lambda pair: pickle.loads(pickle.dumps(pair))):
-        run.model, optimizer = duplicate((run.model, optimizer))
-        run.train(optimizer)
-
-
-def compiled_step(run):
-    @torch.compile(backend="eager")
-    def compute_gradients(x):
-        run.model(x).square().mean().backward()
-
-    optimizer = run.optimizer()
-    for step in range(2):
-        compute_gradients(torch.cat([batch(rank, step) for rank in run.ranks]))
-        run.clip()
-        optimizer.step()
-
-
-def direct_call_of_the_engine(run):
-    optimizer = run.optimizer()
-    engine = torch.autograd.Variable._execution_engine
-    engine.run_backward((run.loss(0),), (torch.ones(()),), False, False, (), True, True)
-    run.clip()
-    optimizer.step()
-
-
-def unrelated_pass_on_another_thread(run):
-    def interrupt(_gradient):
-        thread = threading.Thread(target=torch.ones((), device="cpu", requires_grad=True).backward)
-        thread.start()
-        thread.join()
-
-    run.model[1].bias.register_hook(interrupt)
-    run.train(run.optimizer())
-
-
-def rank_without_data(run):
-    optimizers = [run.optimizer(run.model[0]), run.optimizer(run.model[1:])]
-    for step in range(3):
-        owner = step % run.hvd.size()
-        for optimizer in optimizers:
-            optimizer.zero_grad()
-            if run.is_distributed:
-                optimizer.set_weight(2 * (owner in run.ranks))
-        for index in range(2) if owner in run.ranks else ():
-            run.model[:2](batch(owner, index)).square().mean().backward()
-        nn.utils.clip_grad_norm_(run.model.parameters(), 0.1)
-        for optimizer in optimizers:
-            optimizer.step()
-
-
-def constant_loss():
-    return torch.zeros((), requires_grad=True) / 2
-
-
-def loss_unless(run, step, empty_rank, forward=None, empty_loss=constant_loss):
-    """Returns the loss of a batch in which ``empty_rank`` has no targets."""
-    forward = forward or (lambda x, _: run.model(x))
-    return run.loss(step, lambda x, rank: empty_loss() if rank == empty_rank else forward(x, rank))
-
-
-def constant_losses(run):
-    """Each rank in turn has one, in the first, the last or every pass of a step."""
-    optimizer = run.optimizer(run.model[1:])
-    steps = [[True], [True, False], [False, True], [True, True], [False, True, False]]
-    for step, are_constant in enumerate(steps * 2):
-        (run.model if step % 3 else optimizer).zero_grad(set_to_none=step < len(steps))
-        run.model[0].zero_grad()
-        empty_rank = step % run.hvd.size()
-        for index, is_constant in enumerate(are_constant):
-            loss_unless(run, step + index, empty_rank if is_constant else -1).backward()
-        nn.utils.clip_grad_norm_(run.model.parameters(), 0.1)
-        optimizer.step()
-        run.seen.append(gradients(run.model))
-
-
-def constant_loss_in_declared_accumulation(run):
-    optimizer = run.optimizer(backward_passes_per_step=2)
-    for step in range(4):
-        optimizer.zero_grad()
-        for index in range(2):
-            loss_unless(run, step + index, 1 if index == step % 2 else -1).backward()
-        parameters = run.model.parameters() if step < 2 else optimizer.param_groups[0]["params"]
-        for parameter in parameters:
-            parameter.grad.data.mul_(0.5)
-        optimizer.step()
-
-
-def constant_loss_with_several_optimizers(run):
-    optimizers = [run.optimizer(layer) for layer in run.model]
-    for step in range(3):
-        run.model.zero_grad()
-        for index, layer in enumerate(run.model[:2]):
-            empty_rank = -1 if index == step else 1
-            loss_unless(run, step, empty_rank, lambda x, _, layer=layer: layer(x)).backward()
-        nn.utils.clip_grad_norm_(run.model.parameters(), 0.1)
-        for optimizer in optimizers:
-            optimizer.step()
-
-
-def constant_loss_in_closure(run):
-    def evaluate():
-        optimizer.zero_grad()
-        (loss := loss_unless(run, 0, 1)).backward()
-        return loss
-
-    optimizer = run.optimizer()
-    run.seen += [optimizer.step(evaluate).item() for _ in range(2)]
-
-
-def constant_loss_with_scaler(run):
-    optimizer = run.optimizer()
-    scaler = torch.amp.GradScaler(torch.get_default_device().type, init_scale=4.0)
-    for step in range(3):
-        optimizer.zero_grad()
-        scaler.scale(loss_unless(run, step, 1) * (torch.inf if step == 1 else 1)).backward()
-        scaler.unscale_(optimizer)
-        run.clip() if step != 1 else None
-        scaler.step(optimizer)
-        scaler.update()
-    run.seen.append(scaler.get_scale())
-
-
-def pass_reaches_only_the_input(run):
-    def empty_loss():
-        return torch.zeros(3, requires_grad=True)
-
-    optimizer = run.optimizer()
-    for step in range(2):
-        optimizer.zero_grad()
-        loss_unless(run, step, 1, empty_loss=empty_loss).backward()
-        optimizer.synchronize() if run.is_distributed else None
-        run.clip()
-        optimizer.step()
-
-
-def unrelated_passes(run):
-    """The barriers would deadlock with a pass that waits for the other ranks."""
-
-    def interrupt(ranks):
-        if run.hvd.rank() in ranks:
-            constant_loss().backward()
-            unrelated(batch(0)).sum().backward()
-        run.hvd.barrier()
-
-    optimizers = [run.optimizer(run.model[0]), run.optimizer(run.model[1:])]
-    unrelated = make_model()
-    for step, ranks in enumerate([[0], [1], range(run.hvd.size())]):
-        run.model.zero_grad()
-        for index in range(2):
-            interrupt(ranks)
-            run.loss(step + index).backward()
-        interrupt(ranks)
-        run.clip()
-        for optimizer in optimizers:
-            optimizer.step()
-
-
-def rank_joins(run):
-    optimizer = run.optimizer()
-    ranks = run.ranks
-    run.train(optimizer)
-    if 0 in ranks:
-        run.ranks = [0]
-        run.train(optimizer)
-    if run.is_distributed:
-        run.hvd.join()
-        run.hvd.broadcast_parameters(run.model, 0)
-        run.hvd.broadcast_optimizer_state(optimizer, 0)
-    run.ranks, run.seen = ranks, []
-    run.train(optimizer)
-
-
-LOOPS = [
-    undeclared_accumulation,
-    declared_accumulation,
-    unused_layers,
-    each_rank_reaches_another_optimizer,
-    optimizers_share_a_layer,
-    optimizer_holds_a_part_of_the_model,
-    optimizer_holds_more_than_the_model,
-    shared_block_with_reentrant_checkpoints,
-    lazy_layers,
-    later_hook_changes_a_gradient,
-    only_an_earlier_pass_reaches_an_optimizer,
-    pass_raises,
-    assigned_gradients,
-    closure,
-    copied_and_pickled,
-    compiled_step,
-    direct_call_of_the_engine,
-    unrelated_pass_on_another_thread,
-    rank_without_data,
-    constant_losses,
-    constant_loss_in_declared_accumulation,
-    constant_loss_with_several_optimizers,
-    constant_loss_in_closure,
-    constant_loss_with_scaler,
-    pass_reaches_only_the_input,
-    unrelated_passes,
-    rank_joins,
-]
-
-
-@pytest.mark.torch_version
-@pytest.mark.depends_on_size
-@pytest.mark.parametrize("loop", LOOPS)
-def test_loop_equals_one_process(hvd, loop, overlap):
-    compare(hvd, loop, overlap=overlap, bucket_cap_mb=80 / 2**20)
-
-
-@CPU
-@pytest.mark.parametrize(
-    "loop",
-    [
-        unused_layers,
-        shared_block_with_reentrant_checkpoints,
-        pass_raises,
-        rank_without_data,
-        constant_losses,
-    ],
-)
-def test_options_keep_the_result(hvd, loop, overlap):
-    compare(hvd, loop, overlap=overlap, algorithm=hvd.ShardedUpdate())
-    compare(hvd, loop, overlap=overlap, gradient_as_bucket_view=True)
-    compare(hvd, loop, overlap=overlap, groups=2, gradient_predivide_factor=2.0)
 
 
 def test_random_loops_equal_one_process(hvd):
@@ -489,7 +89,7 @@ def test_call_copies_weights_buffers_and_state_of_the_first_rank(hvd):
 @SEVERAL
 def test_process_set_leaves_other_ranks_local(hvd):
     last = hvd.add_process_set([hvd.size() - 1])
-    model = make_model()
+    model = make_model(seed=hvd.rank())
     expected = copy.deepcopy(model)
     optimizers = hvd.wrap_optimizer(sgd(model), model, process_set=last), sgd(expected)
     for module, optimizer in zip((model, expected), optimizers, strict=True):
@@ -623,7 +223,7 @@ def test_optimizer_that_a_rank_has_dropped_matters_only_if_a_pass_reaches_it(hvd
     run.loss(0).backward()
     if hvd.rank() == 1:
         del dropped
-    compare(hvd, declared_accumulation)
+    compare(hvd, lambda each: each.train(each.optimizer(backward_passes_per_step=3), passes=3))
     other = Run(hvd, {"overlap": False})
     _optimizer = other.optimizer()
     with pytest.raises(hvd.UsageError, match="an optimizer that is missing on rank 1"):
@@ -797,7 +397,7 @@ def test_warning_of_distributed_optimizer_names_the_call(hvd):
 
 
 def test_options_that_break_the_rule_are_rejected_with_the_reason(hvd, servers):
-    model = make_model()
+    model = make_model(seed=hvd.rank())
     local = hvd.LocalSGD(every=2), hvd.Gossip(), hvd.ParameterServer()
     operators = hvd.Sum, hvd.Min, hvd.Max, hvd.Product, hvd.Adasum
     for options, reason in [
@@ -860,13 +460,13 @@ def test_step_averages_a_write_that_no_version_counter_shows(hvd):
 
 @SEVERAL
 def test_different_models_raise(hvd):
-    model = make_model()[: 3 if hvd.rank() == 0 else 2]
+    model = make_model(seed=hvd.rank())[: 3 if hvd.rank() == 0 else 2]
     with pytest.raises(hvd.MismatchError, match=r"rank 0 has '2\.bias', which rank 1 lacks"):
         hvd.wrap_optimizer(sgd(model), model)
 
 
 def test_step_raises_if_the_result_of_the_call_was_discarded(hvd):
-    model = make_model()
+    model = make_model(seed=hvd.rank())
     optimizer = sgd(model)
     hvd.wrap_optimizer(optimizer, model)
     model(batch(hvd.rank())).sum().backward()

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import torch
 
+from support.training.networks import network
+
 
 def small_model():
-    torch.manual_seed(3)
-    return torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.ReLU(), torch.nn.Linear(3, 2))
+    return network([4, 3, 2], torch.nn.ReLU, seed=3)
 
 
 def small_loss(model):

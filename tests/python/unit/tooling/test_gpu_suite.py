@@ -133,7 +133,7 @@ def test_steps_refer_to_existing_tests_and_only_some_force_nccl(tmp_path):
     tests = json.loads(ctest(tmp_path, sys.executable, "--show-only=json-v1"))["tests"]
     commands = {test["name"]: test.get("command", []) for test in tests}
     paths = {x for command in commands.values() for x in command if x.startswith("tests/")}
-    assert paths and all((ROOT / path).exists() for path in paths)
+    assert paths and all((ROOT / path.partition("::")[0]).exists() for path in paths)
     sources = "".join(path.read_text() for path in (ROOT / "tests/gpu").glob("*_*.[cp][cy]"))
     names = [*commands["memcheck-nccl"][-1].split(" or "), commands["nccl"][-1].rpartition(".")[2]]
     assert all(name in sources for name in names)
