@@ -58,8 +58,9 @@ ROWS ?=
 REFERENCE_PYTHON ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
-# .ci/run sets TEST_RECORDS to the folder in which the tests record their outcomes.
-CTEST_RECORD = $(if $(TEST_RECORDS),--output-junit "$(TEST_RECORDS)/$@.xml")
+# .ci/run installs Gloo and MPI and sets TEST_INSTALLED. No C++ test may then be skipped without them.
+CHECK_CPP_SKIPS = $(if $(TEST_INSTALLED),! grep -a -A1 ': Skipped$$' \
+  build/release/Testing/Temporary/LastTest.log | grep -aE 'hora was built without|mpirun\S* is missing')
 
 # Every target with a description is a command.
 .PHONY: $(shell sed -nE 's/^([a-z_-]+):.* \x23\x23 .*/\1/p' Makefile)
@@ -129,8 +130,11 @@ format: $(SETUP) ## Format the sources
 check-headers: $(INSTALL) ## Check that each C++ header compiles alone
 	cmake --build build/release --target checkheaders
 
-check-sources: $(INSTALL) ## Run check, lint and check-headers
-	$(MAKE) -j 2 check lint check-headers
+check-selected: $(INSTALL) ## Check that some stage of CI selects each Python test file
+	$(BIN)/python tools/check_selected.py
+
+check-sources: $(INSTALL) ## Run check, lint, check-headers and check-selected
+	$(MAKE) -j 2 check lint check-headers check-selected
 
 check-locks: $(INSTALL) ## Check the lock annotations with clang (installs it as root; fails without)
 	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"
@@ -165,10 +169,12 @@ test-all: test ## Run test, test-extended and test-slow
 	$(MAKE) test-slow
 
 test-cpp: build-tests ## Run the basic C++ tests
-	ctest --preset release -LE extended $(CTEST_RECORD)
+	ctest --preset release -LE extended
+	$(CHECK_CPP_SKIPS)
 
 test-cpp-extended: build-tests ## Run the extended C++ tests
-	ctest --preset release -L extended $(CTEST_RECORD)
+	ctest --preset release -L extended
+	$(CHECK_CPP_SKIPS)
 
 build-tests: $(INSTALL) ## Build the C++ tests in build/release
 	cmake --build build/release

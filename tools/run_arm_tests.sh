@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the kernel tests for aarch64 in build/aarch64 and runs them under qemu. If a prerequisite
-# is missing, prints the reason and succeeds.
+# is missing, prints the reason and succeeds, except under .ci/run.
 #
 # Usage: tools/run_arm_tests.sh
 set -euo pipefail
@@ -8,6 +8,7 @@ cd "$(dirname "$0")/.."
 
 skip() {
   echo "test-arm: skipped: $*"
+  if [ -n "${TEST_INSTALLED:-}" ]; then exit 1; fi
   exit 0
 }
 

@@ -16,6 +16,7 @@ tools/configure_sanitizer.sh asan
 if ! grep -q '^HORA_BUILD_FUZZERS:BOOL=ON' "$build/CMakeCache.txt"; then
   echo "fuzz: skipped: no clang++ 15 or newer with libFuzzer is installed" \
     "(Debian: apt-get install clang-16 libclang-rt-16-dev)"
+  if [ -n "${TEST_INSTALLED:-}" ]; then exit 1; fi # .ci/run has installed clang
   exit 0
 fi
 

@@ -88,7 +88,8 @@ run_on_ranks() {
   rm -rf "$output"
   mkdir -p "$output"
   local code=0
-  logged "$output/starter.log" timeout 900 "$@" "${pytest[@]}" "${tests[@]}" |
+  # pytest limits each test. This timeout only ends a job that hangs outside the tests.
+  logged "$output/starter.log" timeout 1h "$@" "${pytest[@]}" "${tests[@]}" |
     show_progress "$name" "$output/rank.0/stdout" || code=$?
   if [ "$code" = 0 ]; then
     report "$name" "$output/rank.0/stdout"
@@ -112,14 +113,20 @@ run_over() {
   run_on_ranks "$name" 2 "$2" horarun -np 2 --backend "$1" --output-dir "$logs/$name"
 }
 
+# REASON: reports a part that lacks a dependency. That fails under .ci/run, which installs them all.
+skip() {
+  echo "run_python_tests: $1, skipped"
+  [ -z "${TEST_INSTALLED:-}" ]
+}
+
 # FAMILY TESTS OPTION...: runs the tests over MPI, on ranks started by that family's mpirun.
 run_over_mpi() {
   local family=$1 which=$2 name=np2-flat-mpi-$1
   shift 2
   if ! command -v "mpirun.$family" >/dev/null; then
-    echo "run_python_tests: no mpirun.$family (Debian: openmpi-bin, mpich), skipped"
+    skip "no mpirun.$family (Debian: openmpi-bin, mpich)"
   elif ! has_plugin "$([ "$family" = mpich ] && echo hora_mpi_mpich || echo hora_mpi_ompi)"; then
-    echo "run_python_tests: the MPI plugin is not built (Debian: lib$family-dev), skipped"
+    skip "the MPI plugin is not built (Debian: lib$family-dev)"
   else
     HORA_BACKEND=flat-mpi HORA_RENDEZVOUS_DIR=$PWD/$logs/$name/jobs \
       run_on_ranks "$name" 2 "$which" "mpirun.$family" "$@" -np 2 \
@@ -199,7 +206,7 @@ run_over_other_backends() {
   if has_plugin hora_gloo; then
     run_over flat-gloo brief
   else
-    echo "run_python_tests: the Gloo plugin is not built (Debian: libgloo-dev), skipped"
+    skip "the Gloo plugin is not built (Debian: libgloo-dev)"
   fi
   run_over_mpi openmpi brief --oversubscribe --bind-to none
   run_over_mpi mpich brief

@@ -40,7 +40,7 @@ MANUAL = (
     *("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"),
 )
 # Only the stage "test" tests the other files of this group.
-NOT_CODE = (*MANUAL, ".github/*", "tools/allowed_skips.txt", "tools/check_executed.py")
+NOT_CODE = (*MANUAL, ".github/*", "tools/check_selected.py")
 CPP_STAGE = (
     *NOT_CODE,
     *("python/*", "conftest.py", "examples/*.py", "benchmarks/*.py"),
@@ -53,7 +53,7 @@ RELEASE_STAGE = (
     *PYTHON_STAGE,
     *("csrc/*", "include/*", "cmake/*", "CMakeLists.txt", "benchmarks/goals/*"),
     *below("python/hora", "compat config core data diagnosis elastic legacy_c10d probes"),
-    *below("python/hora", "torch torch_patches"),
+    "python/hora/torch_patches/*",
     *below("tests", "gpu cuda_simulator systems"),
 )
 
@@ -70,15 +70,15 @@ IGNORED: dict[str, tuple[str, ...]] = {
         (*PYTHON_STAGE, "tests/python/unit/*"),
     ),
     "test-install": (*PYTHON_STAGE, "tests/python/*", "tests/chaos/*"),
-    # Its subject is convergence and the launchers.
+    # Its subject is hora.torch, convergence and the launchers.
     "test-slow": (
         *RELEASE_STAGE,
         *below("python/hora", "frameworks integrations keras ray ray_spark spark tensorflow"),
         *below("tests/python", "unit ecosystem"),
         *below("!csrc/hora", "kernels membership parameter_server"),
-        *("!python/hora/torch/algorithms/*", "!tests/python/ecosystem/*kubernetes_cluster*"),
+        "!tests/python/ecosystem/*kubernetes_cluster*",
     ),
-    # Its subject is the integrations with other frameworks.
+    # Its subject is hora.torch and the integrations with other frameworks.
     "test-ecosystem": (
         *RELEASE_STAGE,
         *TEST_FOLDERS,
@@ -161,13 +161,12 @@ def sources_of(stage: str) -> Digests:
     return digests
 
 
-def read_record(folder: Path) -> tuple[str, Digests]:
-    """Returns the checksum of all sources and the digests of a stage's last run."""
+def read_record(folder: Path) -> Digests:
+    """Returns the digests of a stage's last run."""
     try:
-        sources, digests = json.loads((folder / "inputs").read_text())
+        return json.loads((folder / "inputs").read_text())
     except (FileNotFoundError, ValueError):
-        return "", {}
-    return sources, digests
+        return {}
 
 
 def differences(first: Digests, second: Digests) -> list[str]:
@@ -179,7 +178,7 @@ def reason_to_run(records: Path, stage: str) -> str:
     """Returns why the stage must run, or "" if it need not."""
 
     def changes_since(passed: str) -> list[str] | None:
-        _, recorded = read_record(records / passed)
+        recorded = read_record(records / passed)
         if not (recorded and (records / passed / "passed").exists()):
             return None
         return [name for name in differences(recorded, sources_of(passed)) if is_input(name, stage)]
@@ -210,15 +209,14 @@ def check(records: Path, stage: str) -> int:
 
 def start(records: Path, stage: str) -> None:
     """Records the inputs with which the stage starts."""
-    sources = checksum(json.dumps(read_sources(), sort_keys=True).encode())
-    (records / stage / "inputs").write_text(json.dumps([sources, sources_of(stage)]))
+    (records / stage / "inputs").write_text(json.dumps(sources_of(stage)))
 
 
 def finish(records: Path, stage: str) -> None:
     """Records that the stage has passed, but on neither version of a file that has changed."""
-    sources, digests = read_record(records / stage)
+    digests = read_record(records / stage)
     digests |= dict.fromkeys(differences(digests, sources_of(stage)), "changed during the stage")
-    (records / stage / "inputs").write_text(json.dumps([sources, digests]))
+    (records / stage / "inputs").write_text(json.dumps(digests))
     (records / stage / "passed").touch()
 
 

@@ -14,6 +14,7 @@ logs=build/cuda/logs
 
 unset PYTHONDONTWRITEBYTECODE # otherwise every rank compiles PyTorch's modules again
 export TEST_DEFER_FULL_GC=1   # see tools/setup_python.sh
+export TEST_INSTALLED="${TEST_INSTALLED:-} simulator" # see tests/python/support/suite
 rm -rf "$logs"
 mkdir -p "$logs"
 pytest=("$PWD/build/torch/newest/bin/pytest" -p no:cacheprovider -q --maxfail 5
@@ -23,7 +24,7 @@ pytest=("$PWD/build/torch/newest/bin/pytest" -p no:cacheprovider -q --maxfail 5
 part() {
   local name=$1 log=$logs/$1.log start=$SECONDS
   shift
-  if ! timeout 900 tests/cuda_simulator/run "$@" >"$log" 2>&1; then
+  if ! timeout 1h tests/cuda_simulator/run "$@" >"$log" 2>&1; then
     echo "test_cuda: $name failed, log in $log" >&2
     tail -n 150 "$log" >&2
     return 1

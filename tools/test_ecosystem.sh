@@ -50,6 +50,7 @@ fi
 
 export OMP_NUM_THREADS=1
 export TEST_DEFER_FULL_GC=1 # see tools/setup_python.sh
+export TEST_INSTALLED="${TEST_INSTALLED:-} frameworks" # see tests/python/support/suite
 tests=tests/python/ecosystem
 case $suite in
   install) ;;

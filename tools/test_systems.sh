@@ -165,7 +165,7 @@ mkdir -p "$systems" build/systems
 chmod a+x "$systems"
 # No system may see the developer's environment.
 unset VIRTUAL_ENV CONDA_PREFIX PYTHONPATH PYTHONDONTWRITEBYTECODE
-unset MAKEFLAGS PYTHON TORCH VENV HORA_SETUP_ALL
+unset MAKEFLAGS PYTHON TORCH VENV HORA_SETUP_ALL TEST_INSTALLED
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 status=0
 for system; do run_system "$system"; done

@@ -1,1 +1,1 @@
-"""The pytest plugins that select tests and record their outcomes."""
+"""The pytest plugins that select tests and restrict their skips."""

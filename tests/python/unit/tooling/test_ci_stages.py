@@ -1,4 +1,4 @@
-"""The tiers, the stages of .ci/run and their inputs, and the check that every test has passed."""
+"""The tiers, the stages of .ci/run and their inputs, and the checks for omitted tests."""
 
 import os
 import re
@@ -16,13 +16,13 @@ import stage_inputs  # noqa: E402
 
 pytestmark = pytest.mark.torch_independent
 
-RECORDS = Path("build/test-records")
+RECORDS = Path("build/stage-inputs")
 PREPARATIONS = {"setup", "install", "install-ecosystem-ci", "build-cuda-simulator", "build-tsan-ci"}
 SOURCE_CHECKS = {"docs", "check-sources"}
 MANUAL_STAGES = {"test-manual", "test-manual-rest"}
 RELEASE_STAGES = {"test-slow", "test-ecosystem", "test-systems"}
 CPP_STAGES = {"check-locks", "tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm"}
-*STAGES, _ = subprocess.check_output([ROOT / ".ci/run", "--list"], text=True).split()
+STAGES = subprocess.check_output([ROOT / ".ci/run", "--list"], text=True).split()
 CODE_STAGES = set(STAGES) - MANUAL_STAGES
 
 TIERED = """
@@ -38,18 +38,13 @@ def test_slow(): pass
 """
 SKIPPING = """
 import pytest
-def test_passes(): pass
 def test_gpu(): pytest.skip("needs a GPU")
-@pytest.mark.skip(reason="needs Java")
+def test_release(): pytest.skip("the torchfrtrace of PyTorch 2.11 rejects the records of Gloo")
+@pytest.mark.skip(reason="Java is not installed")
 def test_java(): pass
-"""
-CTEST = r"""
-add_test(a/A.Passes true)
-add_test(a/A.Gpu printf "a.cc:1: Skipped\nneeds a GPU\n")
-add_test(a/A.Gloo printf "a.cc:2: Skipped\nneeds Gloo\n")
-add_test(a/A.Off true)
-set_tests_properties(a/A.Gpu a/A.Gloo PROPERTIES SKIP_REGULAR_EXPRESSION Skipped)
-set_tests_properties(a/A.Off PROPERTIES DISABLED ON)
+def test_gloo(): pytest.skip("hora_gloo.so is not built")
+def test_framework(): pytest.importorskip("absent_framework")
+def test_simulator(): pytest.skip("PyTorch finds no GPU here")
 """
 
 
@@ -59,10 +54,9 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for folder in (".ci", "tools", "tests", "bin"):
         os.mkdir(folder)
-    for name in (".ci/run", "tools/check_executed.py", "tools/stage_inputs.py", "conftest.py"):
+    for name in (".ci/run", "tools/check_selected.py", "tools/stage_inputs.py", "conftest.py"):
         shutil.copy(ROOT / name, name)
     Path(".gitignore").write_text("/build\n/targets\n__pycache__\n")
-    Path("tools/allowed_skips.txt").write_text("# Hardware\n\n: needs a GPU$\n")
     Path("bin/make").write_text('#!/bin/sh\necho "$1" >>targets\n[ "$1" != "$FAILING" ]\n')
     Path("bin/make").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
@@ -81,16 +75,9 @@ def run(*argv, code=0, **variables):
     return done.stdout + done.stderr
 
 
-def run_pytest(stage, *options):
+def run_pytest(*options):
     """Returns the names of the tests that have passed."""
-    output = run(sys.executable, "-m", "pytest", "-rp", *options, TEST_RECORDS=RECORDS / stage)
-    record_pass(stage)
-    return re.findall(r"PASSED \S+::(\S+)", output)
-
-
-def unexecuted(*stages, code=1):
-    output = run(sys.executable, "tools/check_executed.py", RECORDS, *stages, code=code)
-    return dict(re.findall(r"no stage has executed (\S+): (.*)", output))
+    return re.findall(r"PASSED \S+::(\S+)", run(sys.executable, "-m", "pytest", "-rp", *options))
 
 
 def write(name, text="changed"):
@@ -119,47 +106,57 @@ def made_by(*arguments):
     return set(Path("targets").read_text().split()) - PREPARATIONS, output
 
 
-def test_nearest_marker_selects_the_tier_and_the_tiers_execute_all_tests():
+def test_nearest_marker_selects_the_tier():
     Path("tests/test_a.py").write_text(TIERED)
     Path("tests/test_b.py").write_text("def test_unmarked(): pass")
-    assert run_pytest("a", "--tier=basic", "--slow") == ["test_case[0]", "test_unmarked"]
-    assert run_pytest("b", "--tier=extended", "--tier=full") == ["test_file", "test_case[1]"]
-    assert unexecuted("a", "b") == {"tests/test_a.py::test_slow": "not selected"}
-    assert run_pytest("c", "--tier=full", "--slow") == ["test_case[1]", "test_slow"]
-    assert unexecuted("a", "b", "c", code=0) == {}
+    assert run_pytest("--tier=basic", "--slow") == ["test_case[0]", "test_unmarked"]
+    assert run_pytest("--tier=extended", "--tier=full") == ["test_file", "test_case[1]"]
+    assert run_pytest("--tier=full", "--slow") == ["test_case[1]", "test_slow"]
 
 
-def test_check_reports_skipped_tests_and_files_that_no_stage_collects():
-    Path("tests/test_a.py").write_text(SKIPPING)
-    Path("tests/test_b.py").write_text(
-        "import pytest\npytest.importorskip('extra', reason='no extra')\ndef test_b(): pass"
-    )
-    Path("tests/test_c.py").write_text("def test_c(): pass")
-    run_pytest("a", "--ignore=tests/test_c.py")
-    java = {"tests/test_a.py::test_java": "needs Java"}
-    files = {"tests/test_b.py": "no extra", "tests/test_c.py": "not collected"}
-    assert unexecuted("a") == java | files
-    Path("extra.py").touch()
-    run_pytest("b")
-    assert unexecuted("a", "b") == java
+@pytest.mark.parametrize(
+    ("installed", "failed"),
+    [
+        ("", set()),
+        ("setup", {"java", "gloo"}),
+        ("frameworks", {"framework"}),
+        ("setup simulator", {"java", "gloo", "simulator"}),
+    ],
+)
+def test_skip_fails_only_for_lack_of_an_installed_dependency(installed, failed):
+    write("tests/test_a.py", SKIPPING)
+    output = run(sys.executable, "-m", "pytest", TEST_INSTALLED=installed, code=int(bool(failed)))
+    assert set(re.findall(r"(?:FAILED|ERROR) \S+::test_(\w+)", output)) == failed
+    assert f"{6 - len(failed)} skipped" in output
 
 
-def test_check_omits_the_removed_tests_of_a_stage_that_was_not_repeated():
-    write("tests/test_a.py", "def test_old(): pass\ndef test_kept(): pass\ndef test_a(): pass")
-    write("tests/test_b.py", "def test_b(): pass")
-    run_pytest("a", "-k", "test_a and not old and not kept")
-    write("tests/test_a.py", "def test_new(): pass\ndef test_kept(): pass\ndef test_a(): pass")
-    os.remove("tests/test_b.py")
-    run_pytest("b", "-k", "test_new")
-    assert unexecuted("a", "b") == {"tests/test_a.py::test_kept": "not selected"}
+def test_file_must_not_be_skipped_for_lack_of_an_installed_dependency():
+    write("tests/test_a.py", "import pytest\npytest.importorskip('absent_framework')")
+    output = run(sys.executable, "-m", "pytest", TEST_INSTALLED="frameworks", code=2)
+    assert "must not be skipped: could not import 'absent_framework'" in output
 
 
-@pytest.mark.skipif(not shutil.which("ctest"), reason="needs ctest")
-def test_check_reports_skipped_and_disabled_cpp_tests(tmp_path):
-    Path("CTestTestfile.cmake").write_text(CTEST)
-    record_pass("a")
-    run("ctest", "--output-junit", tmp_path / RECORDS / "a/cpp.xml")
-    assert unexecuted("a") == {"a/A.Gloo": "needs Gloo", "a/A.Off": "disabled"}
+def test_stages_require_the_dependencies_of_the_setup(monkeypatch):
+    monkeypatch.delenv("TEST_INSTALLED", raising=False)
+    write("bin/make", '#!/bin/sh\necho "$1 requires $TEST_INSTALLED"\n')
+    assert "fuzz requires setup" in run(".ci/run", "fuzz")
+
+
+def test_check_reports_the_files_that_no_stage_selects():
+    slow = "import pytest\n@pytest.mark.slow\ndef test_a(): pass"
+    write("tests/python/unit/test_tiered.py", TIERED)
+    write("tests/python/unit/test_skipped.py", "import pytest\npytest.importorskip('absent')")
+    write("tests/python/unit/test_import.py", "import absent")
+    write("tests/python/launch/test_slow.py", slow)
+    unselected = {
+        "tests/new_folder/test_a.py": "\ndef test_a(): pass",
+        "tests/python/unit/test_empty.py": "",
+        "tests/python/unit/test_slow.py": slow,
+    }
+    for name, text in unselected.items():
+        write(name, text)
+    output = run(sys.executable, "tools/check_selected.py", code=1)
+    assert re.findall(r"no stage selects a test of (\S+)\. ", output) == list(unselected)
 
 
 def test_full_run_makes_each_stage_once_and_then_only_those_with_changed_inputs():
@@ -182,23 +179,24 @@ def test_passed_stages_run_again_if_they_are_named_or_forced():
     assert due_stages() == set()
 
 
-def test_separate_stages_must_all_pass_on_their_current_inputs():
+def test_stage_is_due_after_a_failure_and_after_a_change_of_the_makefile():
     record_pass(*STAGES)
     run(".ci/run", "fuzz", FAILING="fuzz", code=1)
-    assert re.findall(r"stage (\S+) must run", run(".ci/run", "check-executed", code=1)) == ["fuzz"]
-    run(".ci/run", "fuzz", "check-executed")
+    assert due_stages() == {"fuzz"}
+    run(".ci/run", "fuzz")
+    assert due_stages() == set()
     write("Makefile")
-    output = run(".ci/run", "check-executed", code=1)
-    assert set(re.findall(r"stage (\S+) must run.* passed: Makefile", output)) == CODE_STAGES
+    assert due_stages() == CODE_STAGES
 
 
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
         ("docs/guides/training.md", SOURCE_CHECKS | MANUAL_STAGES),
-        ("tools/allowed_skips.txt", SOURCE_CHECKS | {"test"}),
+        (".github/workflows/nightly.yml", SOURCE_CHECKS | {"test"}),
         ("tests/cpp/net/a_test.cc", SOURCE_CHECKS | CPP_STAGES | {"test"}),
-        ("python/hora/torch/wrap.py", CODE_STAGES - CPP_STAGES - RELEASE_STAGES),
+        ("python/hora/torch/optimizer/a.py", CODE_STAGES - CPP_STAGES - {"test-systems"}),
+        ("python/hora/elastic/a.py", CODE_STAGES - CPP_STAGES - RELEASE_STAGES),
         ("python/hora/keras/a.py", CODE_STAGES - CPP_STAGES - {"test-slow", "test-systems"}),
         ("csrc/hora/net/a.cc", CODE_STAGES - {"test-slow", "test-ecosystem"}),
         ("csrc/hora/kernels/a.cc", CODE_STAGES - {"test-ecosystem"}),
@@ -299,4 +297,4 @@ def test_unknown_stage_is_rejected_before_any_stage_runs():
 
 def test_selection_of_systems_does_not_count_as_the_whole_stage():
     assert "make test-systems" in run(".ci/run", "test-systems", SYSTEMS="uv", code=2)
-    assert not Path("build/test-records/test-systems/passed").exists()
+    assert not Path("build/stage-inputs/test-systems/passed").exists()
