@@ -21,7 +21,7 @@ for folder in /dev/shm /run /etc/netns; do mount -t tmpfs none $folder || exit; 
 mkdir /run/tmp && ip link set lo up && TMPDIR=/run/tmp "$@"
 exit $?
 """
-_TIMEOUT_S = 5.0
+_TIMEOUT_S = 60.0
 
 
 def skip_reason() -> str:

@@ -237,10 +237,9 @@ TEST(HostGroup, UnauthenticatedConnectionsNeitherJoinNorDelay) {
   Hello hello = HelloOf(endpoint.OptionsOf(1));
   hello.key[31] ^= std::byte{1};
   ASSERT_OK(SendMessage(wrong_key.get(), hello));
-  const auto start = SteadyClock::Instance().Now();
+  // Below the connection limit, a silent connection has no timeout (see the next test). If rank 0
+  // waited for it, the group would not form.
   ExpectGroup(FormTogether(endpoint));
-  EXPECT_LT(SteadyClock::Instance().Now() - start, seconds(2))
-      << "the silent connection delayed the group";
   for (const UniqueFd* connection : {&silent, &web, &wrong_key}) {
     EXPECT_EQ(NextMessage(connection->get()).error.code, 0u) << "rank 0 replied";
   }

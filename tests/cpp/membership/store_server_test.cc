@@ -12,6 +12,7 @@
 #include "hora/net/socket/tcp_socket.h"
 #include "membership/store_job.h"
 #include "support/listen_at.h"
+#include "support/stalled_handshake.h"
 #include "support/status_assertions.h"
 
 namespace hora {
@@ -261,6 +262,9 @@ TEST_P(StoreTest, DuplicateRankFailsAllWithBothAddresses) {
 }
 
 TEST_P(StoreTest, UnauthenticatedConnectionsDoNotDelayRanks) {
+  // If the store waited for this handshake, the ranks would time out.
+  const UniqueFd stalled = StallAfterHello(
+      job_.address(), {.security_mode = GetParam(), .credentials = SampleCredentials()});
   std::vector<UniqueFd> connections;
   for (int i = 0; i < 200; ++i) {
     connections.push_back(ConnectUnauthenticated(job_.address()));
@@ -269,14 +273,12 @@ TEST_P(StoreTest, UnauthenticatedConnectionsDoNotDelayRanks) {
                                                   : "";
     send(connections.back().get(), request.data(), request.size(), MSG_NOSIGNAL);
   }
-  const TimePoint began = SteadyClock::Instance().Now();
   OnThreads(4, [&](int rank) {
     const auto store = job_.Connect(rank);
+    ASSERT_NE(store, nullptr);
     const auto result = store->Rendezvous(rank, 4, "", In(seconds(20)));
     EXPECT_TRUE(result) << result.error().ToString();
   });
-  // The ranks did not have to wait for those handshakes to time out.
-  EXPECT_LT(SteadyClock::Instance().Now() - began, kHandshakeTimeout);
   for (const UniqueFd& connection : connections) EXPECT_TRUE(AwaitClose(connection.get()));
 }
 

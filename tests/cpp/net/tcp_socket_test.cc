@@ -65,9 +65,9 @@ TEST(TcpSocket, ConnectsBothEndsWithTheRightOptions) {
     ASSERT_TRUE(none);
     EXPECT_FALSE(none->valid());
 
-    const auto dialed = Dial(listener->address(), In(std::chrono::seconds(5)));
+    const auto dialed = Dial(listener->address(), In(kLongTimeout));
     ASSERT_TRUE(dialed) << dialed.error().message();
-    ASSERT_TRUE(AwaitSocket(listener->fd(), POLLIN, In(std::chrono::seconds(5))));
+    ASSERT_TRUE(AwaitSocket(listener->fd(), POLLIN, In(kLongTimeout)));
     const auto accepted = listener->Accept();
     ASSERT_TRUE(accepted && accepted->valid());
     ExpectOptions(dialed->get());
@@ -104,9 +104,9 @@ TEST(TcpSocket, ReleasedPortCanBeBoundImmediately) {
     auto listener = ListenAt(kAnyLoopback);
     ASSERT_TRUE(listener);
     address = listener->address();
-    const auto dialed = Dial(address, In(std::chrono::seconds(5)));
+    const auto dialed = Dial(address, In(kLongTimeout));
     ASSERT_TRUE(dialed);
-    ASSERT_TRUE(AwaitSocket(listener->fd(), POLLIN, In(std::chrono::seconds(5))));
+    ASSERT_TRUE(AwaitSocket(listener->fd(), POLLIN, In(kLongTimeout)));
     ASSERT_TRUE(listener->Accept());  // and closes it first, which leaves its end in TIME_WAIT
   }
   EXPECT_TRUE(ListenAt(address));

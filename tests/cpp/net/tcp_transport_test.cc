@@ -32,6 +32,7 @@
 #include "support/paused_page.h"
 #include "support/random_bytes.h"
 #include "support/reset_connection.h"
+#include "support/stalled_handshake.h"
 #include "support/status_assertions.h"
 
 namespace hora {
@@ -1155,15 +1156,18 @@ TEST_P(TcpTransportDialTest, MediumMessagesUseBothInterfaces) {
 TEST_P(TcpTransportDialTest, UnauthenticatedConnectionsDoNotDelayRanks) {
   Start(2);
   std::vector<UniqueFd> unauthenticated;
+  // These handshakes exceed the limit of pending ones. Rank 1 times out unless rank 0 evicts them.
+  for (int i = 0; i < 20; ++i) {
+    unauthenticated.push_back(StallAfterHello(
+        addresses_[0][0], {.security_mode = GetParam().data, .credentials = SampleCredentials()}));
+  }
   for (int i = 0; i < 100; ++i) {
     unauthenticated.push_back(Dial(addresses_[0][0], In(seconds(20))).value());
     const std::string_view request = i % 2 == 0 ? "GET / HTTP/1.1\r\n\r\n" : "";
     send(unauthenticated.back().get(), request.data(), request.size(), MSG_NOSIGNAL);
   }
-  const TimePoint began = Now();
   Port port(Rank(1), 1);
   port.ExpectOk(port.Send(0, kTag, {}));
-  EXPECT_LT(Now() - began, kHandshakeTimeout);
 }
 
 TEST_P(TcpTransportDialTest, SlowHandshakeOfAMemberOutlastsASilentConnection) {

@@ -117,7 +117,7 @@ import base64, os
 from pathlib import Path
 from hora.membership import detect
 
-key = bytes(detect.detect(os.environ, timeout=5).key)
+key = bytes(detect.detect(os.environ, timeout=60).key)
 shapes = key, key.hex().encode(), base64.b64encode(key)
 read = 0
 for file in [*Path("/proc").glob("[0-9]*/cmdline"), *Path("/proc").glob("[0-9]*/environ")]:

@@ -23,12 +23,12 @@ def test_a_forked_child_does_not_keep_the_store_open():
     os.close(ready_writer)
     try:
         assert os.read(ready_reader, 1) == b"1"
-        with socket.create_connection(split_endpoint(store.address), timeout=5):
+        with socket.create_connection(split_endpoint(store.address), timeout=60):
             pass
         address = store.address
         store.close()
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(split_endpoint(address), timeout=5)
+            socket.create_connection(split_endpoint(address), timeout=60)
     finally:
         os.close(ready_reader)
         os.close(writer)

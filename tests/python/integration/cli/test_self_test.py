@@ -95,7 +95,7 @@ def test_an_interrupt_leaves_no_process(signum):
         assert len(children) >= MEMBERS
         test.send_signal(signum)
         assert test.wait(timeout=DEADLINE_S) == 128 + signum
-        _, alive = psutil.wait_procs(children, timeout=5)
+        _, alive = psutil.wait_procs(children, timeout=60)
         assert not alive
     finally:
         test.kill()

@@ -5,7 +5,6 @@ Sums of small integers are exact in any order. New process sets keep opening con
 
 import os
 import sys
-import time
 from array import array
 from pathlib import Path
 
@@ -31,13 +30,11 @@ def report(kind, text):
     os.rename(path + ".tmp", path)
 
 
-report("key", bootstrap.detect(os.environ, timeout=5).key.hex())
+report("key", bootstrap.detect(os.environ, timeout=60).key.hex())
 sent = pattern * 40
 steps = wrong = 0
-slowest = 0.0
 bases = [numpy.arange(n) * 7 % 1000 for n in (1, 1000, 300_000)]
 while True:
-    begun = time.monotonic()
     for base in bases:
         local = ((base + 13 * steps) * (rank + 1)).astype("float32")
         expected = ((base + 13 * steps) * (size * (size + 1) // 2)).astype("float32")
@@ -52,10 +49,9 @@ while True:
             wrong += alone.tolist() != [2.0] * 9
         _core.remove_process_set(ends)
     steps += 1
-    slowest = max(slowest, time.monotonic() - begun)
     if steps % 5 == 0:
         report("steps", str(steps))
     stop = hvd.full(1, float(os.path.exists(f"{folder}/stop")))
     if hvd.allreduce_(stop, name="stop", op=hvd.Max).tolist()[0]:
         break
-report("result", f"{steps} {wrong} {slowest}")
+report("result", f"{steps} {wrong}")

@@ -102,7 +102,7 @@ class Job:
         return packets.read(self._recording)
 
     def finish(self) -> tuple[str, list[str]]:
-        """Stops the job cleanly. Returns its output and each rank's "steps wrong slowest" line."""
+        """Stops the job cleanly. Returns its output and each rank's "steps wrong" line."""
         (self.folder / "stop").touch()
         out, err = self.process.communicate(timeout=DEADLINE_S)
         assert self.process.returncode == 0, out + err
@@ -171,28 +171,28 @@ def test_unauthenticated_traffic_does_not_affect_the_job(
                 "source": three.address("h3"),
                 "targets": targets,
                 "seconds": ATTACK_S,
+                "stop_file": str(tmp_path / "stop_client"),
                 "recorded": recorded,
             }
         )
     )
     before = memory_kib(three)
-    steps = job.steps()
-    argv = [sys.executable, unauthenticated_client.__file__, str(plan)]
-    code, out, err = three.run("h3", argv, limit_s=DEADLINE_S)
-    assert code == 0, err
-    attacks = json.loads(out)
-    during = job.steps() - steps
+    client = three.start("h3", [sys.executable, unauthenticated_client.__file__, str(plan)])
+    try:
+        attacks = json.loads(client.stdout.readline() or "null")
+        # The traffic continues until the job has opened the connections of two more process sets.
+        job.wait_for_steps(job.steps() + 10)
+    finally:
+        (tmp_path / "stop_client").touch()
+        _, err = client.communicate(timeout=DEADLINE_S)
+    assert client.returncode == 0, err
     after = memory_kib(three)
     job.wait_for_steps(job.steps() + 5)  # the job still makes progress
     output, results = job.finish()
-    print(attacks, during, results, {pid: after[pid] - before[pid] for pid in before})
+    print(attacks, results, {pid: after[pid] - before[pid] for pid in before})
     record_property("attacks", attacks)
-    record_property("steps wrong slowest", results)
-    assert during > 0
-    for result in results:
-        _, wrong, slowest = result.split()
-        assert wrong == "0"
-        assert float(slowest) < 5.0
+    record_property("steps wrong", results)
+    assert [result.split()[1] for result in results] == ["0"] * RANKS
     assert all(after[pid] - before[pid] < 200 << 10 for pid in before)
     assert "Traceback" not in output
     assert len(output) < 100_000  # rejected connections do not flood the log

@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -25,12 +24,13 @@ from support.jobs.bare import BARE, TORCH
 pytestmark = pytest.mark.extended
 
 DEADLINE_S = 60.0  # for a whole job, including the import of torch
-LIMIT_S = 5.0  # from a fault to the error on every surviving rank
+# Exceeds DEADLINE_S, so a test fails if a rank reports a startup error only at its timeout.
+LONG_START_TIMEOUT = ("-x", "HORA_START_TIMEOUT_SECONDS=600")
 RANKS = 4  # two on each host
 
 # Must be appended to BARE or TORCH.
 TRAIN_FOREVER = """
-import os, sys, time
+import os, sys
 def record(what, text):
     path = f"{sys.argv[1]}/{what}.{hvd.rank() if hvd.is_initialized() else os.environ['RANK']}"
     with open(path + ".tmp", "w") as out:
@@ -47,31 +47,30 @@ try:
             record("pid", str(os.getpid()))
             begun = True
 except hvd.PeerFailedError as error:
-    record("error", f"{time.monotonic()} {error}")
+    record("error", f"{error.reason.name} {error}")
     sys.exit(3)
 """
 
-# Must be appended to BARE. argv: a directory, then triples (host or *, variable, value) to set.
+# Must be appended to BARE. argv: a directory, the ranks whose errors this rank waits for, then
+# triples (host or *, variable, value) to set.
 START = """
-import os, sys, time
-folder, settings = sys.argv[1], sys.argv[2:]
+import os, sys
+from support.jobs.waiting import wait_until
+folder, awaited, *settings = sys.argv[1:]
 for host, name, value in zip(*[iter(settings)] * 3):
     if host in ("*", os.uname().nodename):
         os.environ[name] = value
 path = f"{folder}/error.{os.environ['RANK']}"
-begun = time.monotonic()
 try:
     hvd.init()
 except hvd.HoraError as error:
     draft = f"{path}.{os.getpid()}.tmp"
     with open(draft, "w") as out:
-        out.write(f"{time.monotonic() - begun} {error}")
+        out.write(str(error))
     os.rename(draft, path)
-    # Wait for all ranks' errors, because the first exit makes the launcher terminate the others.
-    while len([n for n in os.listdir(folder) if n[:5] == "error" and n[-1] != "p"]) < 4:
-        time.sleep(0.02)
-        if time.monotonic() - begun > 4:
-            break
+    # The first exit makes the launcher terminate its other ranks.
+    for rank in awaited.split():
+        wait_until(lambda: os.path.exists(f"{folder}/error.{rank}"), f"the error of rank {rank}")
     sys.exit(3)
 """
 
@@ -124,25 +123,17 @@ def training(
     return [int(file.read_text()) for file in files]
 
 
-def errors(folder: Path, ranks: set[int]) -> dict[int, tuple[float, str]]:
-    """Returns the time and the message of each rank's error."""
-    files = {rank: folder / f"error.{rank}" for rank in ranks}
-    wait_until(lambda: all(file.exists() for file in files.values()), "every rank's error", 20)
-    parts = {rank: file.read_text().partition(" ") for rank, file in files.items()}
-    return {rank: (float(when), message) for rank, (when, _, message) in parts.items()}
+def check_errors(folder: Path, patterns: dict[int, str]) -> None:
+    """Asserts that each rank reports a lost peer, with a message that matches its pattern.
 
-
-def check_errors(
-    folder: Path, start_time: float, patterns: dict[int, str], record: Callable[[str, object], None]
-) -> None:
-    """Asserts that each rank failed in time with a message that matches its pattern."""
-    found = errors(folder, set(patterns))
-    slowest = max(when for when, _ in found.values()) - start_time
-    record("seconds until every survivor had its error", slowest)
-    print(f"slowest error after {slowest:.3f} s: {sorted(found.items())}")
+    Without HORA_HEARTBEAT_SECONDS, the only competing timeout is the stall timeout of five minutes.
+    """
     for rank, pattern in patterns.items():
-        assert re.search(pattern, found[rank][1]), f"rank {rank}: {found[rank][1]}"
-    assert slowest < LIMIT_S
+        file = folder / f"error.{rank}"
+        wait_until(file.exists, f"the error of rank {rank}")
+        reason, _, message = file.read_text().partition(" ")
+        assert reason == "PEER_EXITED", f"rank {rank}: {reason}: {message}"
+        assert re.search(pattern, message), f"rank {rank}: {message}"
 
 
 def agents(hosts: Hosts, name: str) -> list[int]:
@@ -163,40 +154,31 @@ def agents(hosts: Hosts, name: str) -> list[int]:
     [(0, BARE), (1, BARE), (2, BARE), (3, TORCH)],
     ids=["0", "1", "2", "with torch"],
 )
-def test_killed_rank_is_named_on_all_hosts(two, start, tmp_path, record_property, victim, engine):
+def test_killed_rank_is_named_on_all_hosts(two, start, tmp_path, victim, engine):
     pids = training(start, tmp_path, engine)
-    start_time = time.monotonic()
     os.kill(pids[victim], signal.SIGKILL)
     patterns = {rank: rf"\brank {victim}\b" for rank in range(RANKS) if rank != victim}
-    check_errors(tmp_path, start_time, patterns, record_property)
+    check_errors(tmp_path, patterns)
     assert_nothing_left(two)
 
 
 @pytest.mark.parametrize("which", ["first", "last", "all"])
-def test_killed_agent_fails_the_ranks_of_the_other_host(
-    two, start, tmp_path, record_property, which
-):
+def test_killed_agent_fails_the_ranks_of_the_other_host(two, start, tmp_path, which):
     training(start, tmp_path)
     found = agents(two, "h2")
     assert found
-    start_time = time.monotonic()
     for pid in {"first": found[:1], "last": found[-1:], "all": found}[which]:
         os.kill(pid, signal.SIGKILL)
-    check_errors(
-        tmp_path, start_time, dict.fromkeys((0, 1), r"\brank [23]\b|\bh2\b"), record_property
-    )
+    check_errors(tmp_path, dict.fromkeys((0, 1), r"\brank [23]\b|\bh2\b"))
     assert_nothing_left(two)
 
 
-def test_broken_ssh_connection_fails_the_ranks_of_the_other_host(
-    two, start, tmp_path, record_property
-):
+def test_broken_ssh_connection_fails_the_ranks_of_the_other_host(two, start, tmp_path):
     training(start, tmp_path)
-    start_time = time.monotonic()
     two.stop_sshd("h2")
     try:
         patterns = dict.fromkeys((0, 1), r"\brank [23]\b|\bh2\b")
-        check_errors(tmp_path, start_time, patterns, record_property)
+        check_errors(tmp_path, patterns)
         wait_until(lambda: not any(map(two.processes, two.names)), "the end of all processes")
     finally:
         two.start_sshd("h2")
@@ -204,31 +186,29 @@ def test_broken_ssh_connection_fails_the_ranks_of_the_other_host(
 
 
 HEARTBEAT = ("-x", "HORA_HEARTBEAT_SECONDS=1", "--grace-period", "0.5")
+SILENT = "has been silent for"  # only the heartbeat timeout reports that
 
 
-def test_link_failure_is_reported_on_both_hosts(two, start, tmp_path, record_property):
-    """The launcher and the agents also time out, after ten heartbeats instead of 30 s."""
+def test_link_failure_is_reported_on_both_hosts(two, start, tmp_path):
+    """The launcher and the agents also time out, after ten heartbeat timeouts."""
     training(start, tmp_path, options=("-x", "HORA_HEARTBEAT_SECONDS=0.8", "--grace-period", "0.5"))
-    start_time = time.monotonic()
     two.set_link("h2", "down")
     try:
-        patterns = {rank: r"\bh2\b" if rank < 2 else r"\bh1\b" for rank in range(RANKS)}
-        check_errors(tmp_path, start_time, patterns, record_property)
-        gone = "the end of all processes"
-        wait_until(lambda: not any(map(two.processes, two.names)), gone, 11)
+        patterns = {rank: rf"\bh{2 if rank < 2 else 1}\b.*{SILENT}" for rank in range(RANKS)}
+        check_errors(tmp_path, patterns)
+        wait_until(lambda: not any(map(two.processes, two.names)), "the end of all processes")
     finally:
         two.set_link("h2", "up")
     assert_nothing_left(two)
 
 
 @pytest.mark.parametrize(("stopped", "host"), [((2, 3), "h2"), ((0, 1), "h1")])
-def test_stopped_host_is_named_by_the_other(two, start, tmp_path, record_property, stopped, host):
+def test_stopped_host_is_named_by_the_other(two, start, tmp_path, stopped, host):
     pids = training(start, tmp_path, options=HEARTBEAT)
-    start_time = time.monotonic()
     for rank in stopped:
         os.kill(pids[rank], signal.SIGSTOP)
-    patterns = {rank: rf"\b{host}\b" for rank in range(RANKS) if rank not in stopped}
-    check_errors(tmp_path, start_time, patterns, record_property)
+    patterns = {rank: rf"\b{host}\b.*{SILENT}" for rank in range(RANKS) if rank not in stopped}
+    check_errors(tmp_path, patterns)
     assert_nothing_left(two)
 
 
@@ -237,20 +217,12 @@ def test_stopped_host_is_named_by_the_other(two, start, tmp_path, record_propert
 
 def fail_to_start(two: Hosts, start: Start, folder: Path, *settings: str) -> dict[int, str]:
     """Returns the error message of each rank. Asserts that nothing hangs or is left behind."""
-    job = start(BARE + START, str(folder), *settings, options=("--grace-period", "0.5"))
+    options = (*LONG_START_TIMEOUT, "--grace-period", "0.5")
+    job = start(BARE + START, str(folder), "0 1 2 3", *settings, options=options)
     out, err = job.communicate(timeout=DEADLINE_S)
     assert job.returncode == 3, out + err
-    found = {
-        rank: (folder / f"error.{rank}").read_text().partition(" ")
-        for rank in range(RANKS)
-        if (folder / f"error.{rank}").exists()
-    }
-    assert found, out + err
-    print({rank: message for rank, (_, _, message) in found.items()})
-    for rank, (seconds, _, message) in found.items():
-        assert float(seconds) < LIMIT_S, f"rank {rank}: {seconds} s: {message}"
     assert_nothing_left(two)
-    return {rank: message for rank, (_, _, message) in found.items()}
+    return {rank: (folder / f"error.{rank}").read_text() for rank in range(RANKS)}
 
 
 @pytest.mark.parametrize(
@@ -266,7 +238,6 @@ def fail_to_start(two: Hosts, start: Start, folder: Path, *settings: str) -> dic
 )
 def test_invalid_setting_is_named_on_all_ranks(two, start, tmp_path, name, value):
     found = fail_to_start(two, start, tmp_path, "*", name, value)
-    assert set(found) == set(range(RANKS))
     for message in found.values():
         assert name in message and value in message
 
@@ -277,7 +248,6 @@ def test_invalid_setting_is_named_on_all_ranks(two, start, tmp_path, name, value
 )
 def test_invalid_setting_of_one_host_is_named_on_all_ranks(two, start, tmp_path, name, value):
     found = fail_to_start(two, start, tmp_path, "h2", name, value)
-    assert set(found) == set(range(RANKS)), found
     for rank, message in found.items():
         assert name in message and value in message, f"rank {rank}: {message}"
         assert rank > 1 or re.search("rank [23] on h2 cannot join", message), (
@@ -294,7 +264,6 @@ def test_invalid_setting_of_one_host_is_named_on_all_ranks(two, start, tmp_path,
 )
 def test_setting_mismatch_between_hosts_is_named(two, start, tmp_path, name, ours, theirs):
     found = fail_to_start(two, start, tmp_path, "h1", name, ours, "h2", name, theirs)
-    assert set(found) == set(range(RANKS)), found
     for rank, message in found.items():
         assert name in message, f"rank {rank}: {message}"
 
@@ -303,7 +272,6 @@ def test_setting_mismatch_between_hosts_is_named(two, start, tmp_path, name, our
 def test_data_plane_that_the_backend_lacks_is_rejected(two, start, tmp_path, backend, plane):
     settings = ("*", "HORA_BACKEND", backend, "h2", "HORA_DATA_PLANE", plane)
     found = fail_to_start(two, start, tmp_path, *settings)
-    assert set(found) == set(range(RANKS)), found
     library = backend.rpartition("-")[2]
     for rank, message in found.items():
         assert f"HORA_DATA_PLANE={plane}" in message, f"rank {rank}: {message}"
@@ -314,7 +282,6 @@ def test_data_plane_that_the_backend_lacks_is_rejected(two, start, tmp_path, bac
 def test_plugin_missing_on_one_host_is_named(two, start, tmp_path, backend):
     settings = ("*", "HORA_BACKEND", backend, "h2", "HORA_PLUGIN_DIRECTORY", "/nowhere")
     found = fail_to_start(two, start, tmp_path, *settings)
-    assert set(found) == set(range(RANKS)), found
     for rank, message in found.items():
         assert "/nowhere/hora_gloo.so" in message, f"rank {rank}: {message}"
         assert rank > 1 or "rank 2 on h2 cannot join" in message, f"rank {rank}: {message}"
@@ -350,12 +317,10 @@ def test_node_warns_while_it_waits_for_node_0(two, tmp_path):
 
 
 def test_unknown_interfaces_prevent_the_start(two):
-    start_time = time.monotonic()
     argv = ("-H", "h1:1,h2:1", "-x", "HORA_NETWORK_INTERFACES=no/such,0.0.0.0/99", "true")
-    code, _, err = two.run("h1", two.horarun(*argv))
+    code, _, err = two.run("h1", two.horarun("--connect-timeout=600", *argv))
     assert code == 126, err
     assert "no/such" in err and "eth0" in err
-    assert time.monotonic() - start_time < LIMIT_S
     assert_nothing_left(two)
 
 
@@ -369,12 +334,10 @@ def test_version_mismatch_prevents_the_start(two, tmp_path):
     script = f'export PYTHONPATH={tmp_path}; exec {sys.executable} "$1" "$2" {tmp_path}'
     python.write_text(f"#!/bin/sh\n{script}\n")
     python.chmod(0o755)
-    start_time = time.monotonic()
-    options = ("-H", "h1:1,h2:1", "--remote-python", str(python))
+    options = ("-H", "h1:1,h2:1", "--connect-timeout=600", "--remote-python", str(python))
     code, _, err = two.run("h1", two.horarun(*options, "true"))
     assert code == 126, err
     assert f"h2: hora 99.1.2 is installed there, but {hora.__version__} here" in err
-    assert time.monotonic() - start_time < LIMIT_S
     assert_nothing_left(two)
 
 
@@ -393,20 +356,18 @@ def test_duplicate_rank_is_rejected(two, tmp_path):
         str(secret),
         "--grace-period",
         "1",
+        *LONG_START_TIMEOUT,
     )
-    program = ("--", sys.executable, "-c", BARE + START, str(tmp_path))
-    start_time = time.monotonic()
+    program = ("--", sys.executable, "-c", BARE + START, str(tmp_path), "0 1")
     jobs = [
         two.start(name, [*argv, f"--node_rank={node}", *program])
         for name, node in (("h1", 0), ("h2", 1), ("h2", 1))
     ]
     results = [job.communicate(timeout=DEADLINE_S) for job in jobs]
-    print(time.monotonic() - start_time, results)
-    assert [job.returncode for job in jobs] == [3, 3, 3]
+    assert [job.returncode for job in jobs] == [3, 3, 3], results
     for rank in (0, 1):
-        seconds, _, text = (tmp_path / f"error.{rank}").read_text().partition(" ")
+        text = (tmp_path / f"error.{rank}").read_text()
         assert re.search(r"rank 1 is claimed by two processes: one at 10\.77\.0\.2:\d+ and", text)
-        assert float(seconds) < LIMIT_S
     assert_nothing_left(two)
 
 
@@ -418,45 +379,44 @@ def secret_file(folder: Path, name: str, digits: str) -> str:
     return str(path)
 
 
-def run_both(two: Hosts, ours: Sequence[str], theirs: Sequence[str]) -> tuple[float, list[str]]:
-    """Runs two ranks on each host, expecting failure. Returns the duration and each stderr."""
+def run_both(two: Hosts, ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
+    """Runs two ranks on each host, expecting failure. Returns each stderr."""
     common = ("--nproc-per-node=2", "--nnodes=2", "--master-addr=10.77.0.1", "--grace-period=1")
-    start_time = time.monotonic()
     jobs = [
         two.start(f"h{node + 1}", two.horarun(*common, f"--node-rank={node}", *argv))
         for node, argv in enumerate((ours, theirs))
     ]
     stderrs = [job.communicate(timeout=DEADLINE_S)[1] for job in jobs]
-    print(time.monotonic() - start_time, stderrs)
     assert all(job.returncode for job in jobs), stderrs
-    return time.monotonic() - start_time, stderrs
+    return stderrs
 
 
 def test_rank_that_exits_under_another_launcher_is_named(two, tmp_path):
     secret = ("--secret-file", secret_file(tmp_path, "secret", "7b"), "--master-port=29503")
-    program = (*secret, "--", sys.executable, "-c", BARE + START, str(tmp_path))
-    seconds, _ = run_both(two, program, (*secret, "--", "sh", "-c", "exit 7"))
+    program = ("--", sys.executable, "-c", BARE + START, str(tmp_path), "0 1")
+    run_both(two, (*secret, *LONG_START_TIMEOUT, *program), (*secret, "--", "sh", "-c", "exit 7"))
     for rank in (0, 1):
-        _, _, text = (tmp_path / f"error.{rank}").read_text().partition(" ")
+        text = (tmp_path / f"error.{rank}").read_text()
         expected = r"rank [23] \(pid \d+ on h2\) exited with code 7 before the rendezvous completed"
         assert re.search(expected, text), text
-    assert seconds < LIMIT_S + 4  # START waits 4 s for all ranks' errors
     assert_nothing_left(two)
 
 
 def test_wrong_key_is_rejected_without_ending_the_job(two, tmp_path):
     """Ranks with the wrong key fail at once. The others keep waiting, and name the rejection."""
-    program = ("--", sys.executable, "-c", BARE + START, str(tmp_path))
-    files = [secret_file(tmp_path, f"secret{digits}", digits) for digits in ("7b", "7c")]
-    options = ("--master-port=29504", "-x", "HORA_START_TIMEOUT_SECONDS=6", "--secret-file")
-    _, stderrs = run_both(two, *((*options, file, *program) for file in files))
+
+    def arguments(digits: str, start_timeout_s: int, ranks: str) -> tuple[str, ...]:
+        secret = ("--secret-file", secret_file(tmp_path, f"secret{digits}", digits))
+        options = ("--master-port=29504", "-x", f"HORA_START_TIMEOUT_SECONDS={start_timeout_s}")
+        return (*secret, *options, "--", sys.executable, "-c", BARE + START, str(tmp_path), ranks)
+
+    stderrs = run_both(two, arguments("7b", 6, "0 1"), arguments("7c", 600, "2 3"))
     for rank in (2, 3):
-        seconds, _, text = (tmp_path / f"error.{rank}").read_text().partition(" ")
-        assert float(seconds) < LIMIT_S
+        text = (tmp_path / f"error.{rank}").read_text()
         assert "must be the same on all hosts (--secret-file)" in text
     warning = r"rejected a connection to 10\.77\.0\.1:29504 from 10\.77\.0\.2:"
     assert re.search(warning, stderrs[0])
     for rank in (0, 1):
-        _, _, text = (tmp_path / f"error.{rank}").read_text().partition(" ")
+        text = (tmp_path / f"error.{rank}").read_text()
         assert "missing 2-3" in text and "rejected" in text, text
     assert_nothing_left(two)

@@ -57,11 +57,11 @@ def test_mpirun_ranks_rendezvous(family, tmp_path, rank_env):
 
 
 _WITH_INVALID_VARIABLE = f"""
-import os, sys, time
+import os, sys
 {BARE}
+from support.jobs.waiting import wait_until
 folder, name, value, bad_rank = sys.argv[1:]
 rank = os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"]
-start = time.monotonic()
 if rank == bad_rank:
     os.environ.pop(name, None)
     if value:
@@ -70,13 +70,10 @@ try:
     hvd.init()
 except hvd.HoraError as error:
     with open(f"{{folder}}/draft.{{rank}}", "w") as out:
-        out.write(f"{{time.monotonic() - start}} {{error}}")
+        out.write(str(error))
     os.rename(out.name, f"{{folder}}/error.{{rank}}")
     # Wait for the other ranks, because mpirun kills them when one exits.
-    while len([one for one in os.listdir(folder) if one[:5] == "error"]) < 4:
-        time.sleep(0.02)
-        if time.monotonic() - start > 8:
-            break
+    wait_until(lambda: sum(one[:5] == "error" for one in os.listdir(folder)) == 4, "four errors")
     sys.exit(1)
 sys.exit("init did not fail")
 """
@@ -103,11 +100,11 @@ def init_errors(
 ) -> list[str]:
     """Returns the init errors of four ranks after setting ``name=value`` on ``bad_rank``."""
     program = [sys.executable, "-c", _WITH_INVALID_VARIABLE, str(folder), name, value, bad_rank]
+    env = env | {"HORA_START_TIMEOUT_SECONDS": "600"}  # the errors must not depend on it
     done = run([f"mpirun.{family}", *OPTIONS[family], "-np", "4", *program], env)
-    found = [path.read_text().partition(" ") for path in folder.glob("error.*")]
+    found = [path.read_text() for path in folder.glob("error.*")]
     assert len(found) == 4, done.stdout + done.stderr
-    assert max(float(seconds) for seconds, _, _ in found) < 5, found
-    return [text for _, _, text in found]
+    return found
 
 
 def test_horarun_starts_the_mpirun_that_is_found(family, tmp_path, rank_env):

@@ -79,19 +79,19 @@ def test_missing_task_causes_a_timeout_without_a_directory(slurm):
 
 
 _WITH_INVALID_VARIABLE = f"""
-import os, sys, time
+import os, sys
 {BARE}
 if os.environ["SLURM_PROCID"] == "3":
     name, _, value = sys.argv[2].partition("=")
     del os.environ[name]
     if value:
         os.environ[name] = value
-number, start = os.environ["SLURM_LOCALID"] + os.environ["SLURM_NODEID"], time.monotonic()
+number = os.environ["SLURM_LOCALID"] + os.environ["SLURM_NODEID"]
 try:
     hvd.init()
 except hvd.HoraError as error:
     with open(f"{{sys.argv[1]}}/error.{{number}}", "w") as out:
-        out.write(f"{{time.monotonic() - start}} {{error}}")
+        out.write(str(error))
 """
 
 
@@ -101,7 +101,8 @@ except hvd.HoraError as error:
      "another key"],
 )  # fmt: skip
 def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, setting):
-    rank_env |= {"HORA_HEARTBEAT_SECONDS": "3"}
+    # The errors must not depend on these timeouts.
+    rank_env |= {"HORA_HEARTBEAT_SECONDS": "600", "HORA_START_TIMEOUT_SECONDS": "600"}
     if setting == "another key":
         for name, digits in (("key", "7b"), ("other", "7c")):
             (tmp_path / name).touch(0o600)
@@ -111,13 +112,12 @@ def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, se
     program = (sys.executable, "-c", _WITH_INVALID_VARIABLE, str(tmp_path), setting)
     options = ("--overcommit", "-N", "2", "-n", "4", "-m", "block")
     slurm.run("srun", *options, *program, env=rank_env)
-    found = [path.read_text().partition(" ") for path in tmp_path.glob("error.*")]
+    found = [path.read_text() for path in tmp_path.glob("error.*")]
     print(found)
     assert len(found) == 4
-    assert max(float(seconds) for seconds, _, _ in found) < 5
     name, _, value = setting.partition("=")
     expected = "the key of rank 3 on" if name == "HORA_SECRET_FILE" else value
-    assert all(name in text and expected in text for _, _, text in found)
+    assert all(name in text and expected in text for text in found)
 
 
 def test_cyclic_distribution_works(slurm, tmp_path, rank_env):

@@ -170,43 +170,36 @@ INVALID_SETTINGS = {
 }
 # argv: a directory, then the invalid settings for rank 3. Each counts as one restart of the job.
 _WITH_INVALID_SETTING = f"""
-import os, sys, time
-import torch.distributed  # Slow, so import it before the timing starts.
+import os, sys
 {BARE}
+from support.jobs.waiting import wait_until
 rank, environ = os.environ["RANK"], dict(os.environ)
-open(f"{{sys.argv[1]}}/here.{{rank}}", "w").close()
-while len([name for name in os.listdir(sys.argv[1]) if name[:5] == "here."]) < 4:
-    time.sleep(0.02)
 for start, setting in enumerate(sys.argv[2:]):
     os.environ.update(environ, TORCHELASTIC_RESTART_COUNT=str(start))
     if rank == "3":
         os.environ.update([setting.split("=")])
-    start_time = time.monotonic()
     try:
         hvd.init()
     except hvd.HoraError as error:
         with open(f"{{sys.argv[1]}}/draft.{{rank}}", "w") as out:
-            out.write(f"{{time.monotonic() - start_time}} {{error}}")
+            out.write(str(error))
         os.rename(out.name, f"{{sys.argv[1]}}/{{start}}.{{rank}}")
     # Wait for the other ranks, because torchrun kills them when one exits.
-    while len([name for name in os.listdir(sys.argv[1]) if name[:2] == f"{{start}}."]) < 4:
-        time.sleep(0.02)
-        if time.monotonic() - start_time > 8:
-            sys.exit(1)
+    paths = [f"{{sys.argv[1]}}/{{start}}.{{each}}" for each in range(4)]
+    wait_until(lambda: all(map(os.path.exists, paths)), "the errors of all ranks")
 """
 
 
 @pytest.fixture(scope="module")
-def errors(two, tmp_path_factory) -> dict[str, list[tuple[float, str]]]:
-    """Each rank's time to failure and error message, by invalid setting."""
+def errors(two, tmp_path_factory) -> dict[str, list[str]]:
+    """Each rank's error message, by invalid setting. The errors must not depend on a timeout."""
     folder = tmp_path_factory.mktemp("errors")
     program = [sys.executable, "-c", _WITH_INVALID_SETTING, str(folder), *INVALID_SETTINGS]
-    run_on(two, program, {"OMP_NUM_THREADS": "1"})
-    found = {}
-    for start, setting in enumerate(INVALID_SETTINGS):
-        parts = [path.read_text().partition(" ") for path in folder.glob(f"{start}.*")]
-        found[setting] = [(float(seconds), text) for seconds, _, text in parts]
-    return found
+    run_on(two, program, {"OMP_NUM_THREADS": "1", "HORA_START_TIMEOUT_SECONDS": "600"})
+    return {
+        setting: [path.read_text() for path in folder.glob(f"{start}.*")]
+        for start, setting in enumerate(INVALID_SETTINGS)
+    }
 
 
 @pytest.mark.parametrize("setting", INVALID_SETTINGS)
@@ -214,5 +207,4 @@ def test_invalid_variable_is_reported_to_all_ranks(errors, setting):
     found = errors[setting]
     print(found)
     assert len(found) == 4
-    assert all(INVALID_SETTINGS[setting] in text for _, text in found)
-    assert max(seconds for seconds, _ in found) < 5
+    assert all(INVALID_SETTINGS[setting] in text for text in found)

@@ -1,13 +1,15 @@
 """An unauthenticated client that sends invalid traffic to the ports of a test job.
 
 ``python unauthenticated_client.py PLAN`` reads ``{"source": address, "targets": ["ip:port", …],
-"seconds": s, "recorded": [hex, …]}`` from the file PLAN. It sends each kind of traffic to each
-target at least once and until the time is over, then prints the counts as JSON.
+"seconds": s, "stop_file": path, "recorded": [hex, …]}`` from the file PLAN. It sends each kind of
+traffic to each target at least once and until the time is over, and prints the counts as JSON.
+It then continues until the stop file exists.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -177,26 +179,28 @@ def main() -> None:
     plan = json.loads(Path(sys.argv[1]).read_text())
     client = UnauthenticatedClient(plan["source"], [bytes.fromhex(one) for one in plan["recorded"]])
     targets = [(host, int(port)) for host, port in (one.split(":") for one in plan["targets"])]
+    attacks = (
+        client.silences,
+        client.scans,
+        client.half_opens,
+        client.random_bytes,
+        client.http,
+        client.client_hellos,
+        client.truncated,
+        client.replays,
+        client.gigabytes,
+    )
+    each_round = list(itertools.product(targets, attacks))
     end = time.monotonic() + plan["seconds"]
-    rounds = 0
-    while not rounds or time.monotonic() < end:
-        rounds += 1
-        for target in targets:
-            for attack in (
-                client.silences,
-                client.scans,
-                client.half_opens,
-                client.random_bytes,
-                client.http,
-                client.client_hellos,
-                client.truncated,
-                client.replays,
-                client.gigabytes,
-            ):
-                attack(target)
-                client.drip()
-    print(json.dumps(client.count))
-    sys.stdout.flush()
+    has_reported = False
+    for sent, (target, attack) in enumerate(itertools.cycle(each_round), 1):
+        attack(target)
+        client.drip()
+        if not has_reported and sent >= len(each_round) and time.monotonic() >= end:
+            print(json.dumps(client.count), flush=True)
+            has_reported = True
+        if os.path.exists(plan["stop_file"]):
+            break
     os._exit(0)  # the kernel closes what is still open
 
 

@@ -163,7 +163,7 @@ def test_host_discovery_script_output_is_parsed(tmp_path):
 
     path = tmp_path / "hosts.sh"
 
-    def ask(text, timeout_s=5):
+    def ask(text, timeout_s=60):
         path.write_text(f"#!/bin/sh\n{text}\n")
         path.chmod(0o755)
         return [(host.name, host.slots) for host in HostScript(str(path), slots=4).ask(timeout_s)]

@@ -14,7 +14,6 @@ from hora.membership import detect as detection
 from hora.membership.detect import Session, detect
 from support.jobs import launched
 
-TIMEOUT_S = 5.0
 TORCHRUN = {
     "RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1",
     "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500",
