@@ -4,7 +4,6 @@
 #include <utility>
 
 #include "hora/base/cgroup.h"
-#include "hora/engine/thread_count.h"
 #include "hora/membership/reporting/report_service.h"
 
 namespace hora {
@@ -39,10 +38,9 @@ JobResources::JobResources(int job_rank, HostLayout job_layout, const Config& jo
       liveness(rank, std::move(group.peers), board, RankMap(job_config.group.global_ranks),
                layout.first_of(layout.host_of(rank))),
       result_memory(std::make_shared<OutputPool>(job_config.data_plane.result_memory_bytes)),
-      threads(MakeThreadPool(
-          ThreadCount(job_config.data_plane, BudgetOf(*board, layout.local_of(rank))))),
-      network_threads(
-          NetworkThreadCount(job_config.data_plane, BudgetOf(*board, layout.local_of(rank)))),
+      cpu_budget(BudgetOf(*board, layout.local_of(rank))),
+      threads(MakeThreadPool(ThreadCount(job_config.data_plane, cpu_budget))),
+      network_threads(NetworkThreadCount(job_config.data_plane, cpu_budget)),
       ranks_sharing_cores(board->RanksSharingCores(layout.local_of(rank))),
       min_own_cores(MinOwnCores(*board)),
       receipts(std::make_shared<SendReceipts>(

@@ -9,6 +9,7 @@
 #include "hora/engine/job_network.h"
 #include "hora/engine/resources/send_receipts.h"
 #include "hora/engine/set_watcher.h"
+#include "hora/engine/thread_count.h"
 #include "hora/membership/health/liveness.h"
 #include "hora/membership/local/host_group.h"
 #include "hora/tensor/host_layout.h"
@@ -46,6 +47,7 @@ class JobResources {
   const std::shared_ptr<JobNetwork> network;  // null on a single host
   Liveness liveness;
   const std::shared_ptr<OutputPool> result_memory;
+  const CpuBudget cpu_budget;
   const std::shared_ptr<ThreadPool> threads;  // null if this rank has one thread
   const int network_threads;                  // see NetworkThreadCount
   const int ranks_sharing_cores;              // see Board::RanksSharingCores
