@@ -836,10 +836,6 @@ class GradientRecords:
     def frozen(self) -> list[int]: ...  # the parameters that do not require grad
     def present(self) -> list[int]: ...  # the parameters that have a gradient
     def gpu_signature(self, omitted: Sequence[int], lazy: type) -> list[Any]: ...
-    def checksum(
-        self, names: list[str], of_gradient: Callable[[Any], int]
-    ) -> tuple[int, list[int]]:
-        """Returns the checksum of the CPU gradients, and the indices of the other gradients."""
     def assigned(self, includes_modified: bool) -> list[int]:
         """Returns the gradients that exist, and have been replaced since ``remember``."""
     def watch(self, indices: Sequence[int]) -> None: ...  # replaces the watched gradients
@@ -902,6 +898,10 @@ class GradientSender:
     def is_sent(self, index: int) -> bool: ...
     def changed(self, overlap: Overlap) -> list[int]:
         """Returns the gradients in flight that were sent in this way, and have changed since."""
+    def checksum(
+        self, names: list[str], of_gradient: Callable[[Any], int]
+    ) -> tuple[int, list[int]]:
+        """Returns the checksum of the CPU gradients, and the indices of the other gradients."""
     def deliver(self, indices: Sequence[int] | None) -> dict[int, HoraError]:
         """Waits for these gradients or all, gives them their results, and returns the errors."""
     def discard(self, indices: Sequence[int]) -> None:

@@ -32,7 +32,6 @@ void BindRecords(py::module_& module) {
       .def("frozen", &GradientRecords::Frozen)
       .def("present", &GradientRecords::Present)
       .def("gpu_signature", &GradientRecords::GpuSignature)
-      .def("checksum", &GradientRecords::Checksum)
       .def("assigned", &GradientRecords::Assigned, py::arg("includes_modified"))
       .def("watch", &GradientRecords::Watch)
       .def("freed", &GradientRecords::Freed)
@@ -79,6 +78,7 @@ void BindSender(py::module_& module) {
       .def("copies", &GradientSender::Copies)
       .def("lost_copies", &GradientSender::LostCopies)
       .def("changed", &GradientSender::Changed)
+      .def("checksum", &GradientSender::Checksum)
       .def("deliver", &GradientSender::Deliver)
       .def("discard", &GradientSender::Discard);
 }

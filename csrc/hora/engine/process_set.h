@@ -53,6 +53,7 @@ class ProcessSet {
   int size() const { return size_; }
   const RankMap& global_ranks() const { return options_.global_ranks; }
   const Config& config() const { return options_.config; }
+  ThreadPool* threads() const { return options_.resources.threads.get(); }  // may be null
   const TensorQueue& queue() const { return queue_; }
   ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
   CallSequence& calls() { return calls_; }

@@ -1,6 +1,7 @@
 #include "hora/bindings/gradients/gradient_records.h"
 
 #include <algorithm>
+#include <atomic>
 #include <span>
 #include <string_view>
 
@@ -18,14 +19,45 @@ bool SharesStorage(py::handle first, py::handle second) {
   return first.attr("untyped_storage")().is(second.attr("untyped_storage")());
 }
 
-std::uint32_t RowMajorChecksum(py::handle gradient, const py::object& of_gradient) {
+// Returns the CRC-32C that a gradient of another layout would have in row-major order.
+std::uint32_t ChecksumOfOtherLayout(py::handle gradient, const py::object& of_gradient) {
   TensorView memory;
-  if (ReadTensor(gradient, memory)) return Crc32c(memory.bytes());
   if (ReadTensor(gradient, memory, Layouts::kRowMajorOrChannelsLast)) {
     const py::object copy = gradient.attr("contiguous")();
     if (ReadTensor(copy, memory)) return Crc32c(memory.bytes());
   }
   return of_gradient(gradient).cast<std::uint32_t>();
+}
+
+// An odd factor preserves every difference of the values.
+std::uint32_t TermOf(std::uint32_t values, std::uint32_t name) { return (values + 1) * (name | 1); }
+
+struct RowMajorGradient {
+  py::object owner;
+  std::span<const std::byte> bytes;
+  std::uint32_t name = 0;  // the CRC-32C of its name
+};
+
+// Each thread takes whole gradients, so the sum does not depend on the number of threads.
+std::uint32_t SumOfTerms(const std::vector<RowMajorGradient>& gradients, ThreadPool* threads) {
+  constexpr std::size_t kMinBytesPerThread = 1u << 20;  // less ends before a helper has woken
+  std::size_t bytes = 0;
+  for (const RowMajorGradient& gradient : gradients) bytes += gradient.bytes.size();
+  std::atomic<std::size_t> next{0};
+  std::atomic<std::uint32_t> sum{0};
+  const auto add_terms = [&](int /*thread*/) {
+    for (std::size_t index = next++; index < gradients.size(); index = next++) {
+      sum += TermOf(Crc32c(gradients[index].bytes), gradients[index].name);
+    }
+  };
+  const auto available = static_cast<std::size_t>(threads == nullptr ? 1 : threads->size());
+  const std::size_t count = std::min({available, bytes / kMinBytesPerThread, gradients.size()});
+  if (count > 1) {
+    threads->Run(static_cast<int>(count), add_terms);
+  } else {
+    add_terms(0);
+  }
+  return sum;
 }
 
 }  // namespace
@@ -82,9 +114,11 @@ py::list GradientRecords::GpuSignature(const Indices& omitted, const py::type& l
 }
 
 std::pair<std::uint32_t, GradientRecords::Indices> GradientRecords::Checksum(
-    const py::list& names, const py::object& of_gradient) const {
+    const py::list& names, const py::object& of_gradient, ThreadPool* threads) const {
   std::uint32_t sum = 0;
   Indices elsewhere;
+  std::vector<RowMajorGradient> row_major;
+  row_major.reserve(slots_.size());
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     const py::object gradient = GradientOf(slots_[index].parameter);
     if (gradient.is_none()) continue;
@@ -92,13 +126,15 @@ std::pair<std::uint32_t, GradientRecords::Indices> GradientRecords::Checksum(
       elsewhere.push_back(index);
       continue;
     }
-    const std::uint32_t values = RowMajorChecksum(gradient, of_gradient);
-    const auto name = names[index].cast<std::string_view>();
-    // An odd factor preserves every difference of the values.
-    const std::uint32_t odd_factor = Crc32c(std::as_bytes(std::span(name))) | 1;
-    sum += (values + 1) * odd_factor;
+    const auto text = names[index].cast<std::string_view>();
+    const std::uint32_t name = Crc32c(std::as_bytes(std::span(text)));
+    if (TensorView memory; ReadTensor(gradient, memory)) {
+      row_major.push_back({gradient, memory.bytes(), name});
+    } else {
+      sum += TermOf(ChecksumOfOtherLayout(gradient, of_gradient), name);
+    }
   }
-  return {sum, std::move(elsewhere)};
+  return {sum + SumOfTerms(row_major, threads), std::move(elsewhere)};
 }
 
 void GradientRecords::RecordIncomplete(std::size_t index) {

@@ -10,6 +10,8 @@
 #include <utility>
 #include <vector>
 
+#include "hora/base/thread_pool.h"
+
 namespace hora::bindings {
 
 // Holds the parameters, and each ready gradient until Release or Reset. It detects changes by the
@@ -34,9 +36,11 @@ class GradientRecords {
 
   // Returns 32 bits that depend on the values and the `names` of the CPU gradients, but not on
   // their order or layout, and the indices of the gradients on other devices. `of_gradient` returns
-  // the CRC-32C of a gradient that is neither row-major nor channels-last.
+  // the CRC-32C of a gradient that is neither row-major nor channels-last. `threads`, which may be
+  // null, share the row-major gradients.
   std::pair<std::uint32_t, Indices> Checksum(const pybind11::list& names,
-                                             const pybind11::object& of_gradient) const;
+                                             const pybind11::object& of_gradient,
+                                             ThreadPool* threads) const;
 
   // Records a gradient that awaits more backward passes.
   void RecordIncomplete(std::size_t index);

@@ -251,6 +251,12 @@ void GradientSender::Reset() {
 }
 
 // Returns false if the process set does not exist.
+std::pair<std::uint32_t, GradientSender::Indices> GradientSender::Checksum(
+    const py::list& names, const py::object& of_gradient) const {
+  const std::shared_ptr<ProcessSet> set = SetOrNull(options_.process_set);
+  return records_->Checksum(names, of_gradient, set == nullptr ? nullptr : set->threads());
+}
+
 bool GradientSender::FindSet() {
   if (set_ == nullptr) set_ = SetOrNull(options_.process_set);
   return set_ != nullptr;

@@ -88,6 +88,9 @@ class GradientSender {
   Indices LostCopies() const;  // those of them whose process set has ended
   // Returns the gradients in flight that were sent in this way, and have changed since.
   Indices Changed(Overlap overlap);
+  // Calls GradientRecords::Checksum with the rank's threads.
+  std::pair<std::uint32_t, Indices> Checksum(const pybind11::list& names,
+                                             const pybind11::object& of_gradient) const;
 
   // Waits for these gradients, or for all, and gives them their results. Makes the current CUDA
   // stream wait. Returns the exception of each failed operation of this class, by index.

@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.skipif(len(PAIR) < 2, reason="ne
 HELPERS = Path(__file__).with_name("engine_threads.py").read_text()
 
 SAME_BITS = Path(__file__).with_name("same_bits_program.py")
+CHECKSUM = Path(__file__).with_name("gradient_checksum_program.py")
 
 # Helpers work only while the rank waits. The background thread may finish an asynchronous call
 # before that, so the calls are blocking.
@@ -93,6 +94,10 @@ def run_on_pair(
 
 def test_helpers_give_the_same_bits_and_survive_fork_and_shutdown():
     assert run_on_pair(SAME_BITS, "-np", "2") == ["[0] done", "[1] done"]
+
+
+def test_ranks_with_and_without_helpers_compare_their_gradients():
+    assert run_on_pair(CHECKSUM, "-np", "2") == ["[0] done", "[1] done"]
 
 
 def test_rank_uses_its_own_cores_within_omp_num_threads():

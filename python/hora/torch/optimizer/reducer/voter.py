@@ -80,7 +80,7 @@ class Voter:
         parameters = self._parameters
         is_replaced = dict(parameters.records.changes())  # has each changed gradient
         # A write through .data leaves the version unchanged, so every CPU gradient is read.
-        checksum, elsewhere = parameters.records.checksum(parameters.names, gradient_checksum)
+        checksum, elsewhere = parameters.sender.checksum(parameters.names, gradient_checksum)
         # Reading a GPU's gradients would make the host wait, for example after every clipping.
         read = elsewhere if reads_all else list(filter(is_replaced.get, elsewhere))
         checksum += self._device_checksum(read)
