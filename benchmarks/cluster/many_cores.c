@@ -10,8 +10,6 @@
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
-#include <limits.h>
-#include <malloc.h>
 #include <poll.h>
 #include <pthread.h>
 #include <sched.h>
@@ -163,13 +161,6 @@ static void ChargeIfDue(void) {
   if (slowdown == 1) return;
   account.cpu_ns += wall_clock_cost_ns;
   if (Read(CLOCK_MONOTONIC) >= account.next_check_ns) Charge();
-}
-
-// Makes glibc keep freed memory. The page faults of a step's new gradients would otherwise take
-// longer than its computation. Variables would not do, because most ranks are forked.
-__attribute__((constructor)) static void KeepFreedMemory(void) {
-  mallopt(M_TRIM_THRESHOLD, INT_MAX);
-  mallopt(M_MMAP_MAX, 0);
 }
 
 // Slows all threads down by `factor` until RestoreSpeed.

@@ -9,6 +9,7 @@ The ranks receive requests and reply on Unix sockets, which adds no traffic to t
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import gc
 import itertools
@@ -29,6 +30,9 @@ from benchmarks.cluster.network import Network, enter_host
 TIMEOUT_S = 90
 # The fork server imports these modules once for all ranks. DDP imports torch._dynamo.
 _PRELOADED = ["torch", "torch._dynamo", "hora.arrays", "hora.torch", "hora.torch.distributed"]
+# The parameter of mallopt(3) for each of glibc's variables.
+_MALLOC_PARAMETERS = {"MALLOC_TRIM_THRESHOLD_": -1, "MALLOC_MMAP_THRESHOLD_": -3}
+_INT_MAX = 2**31 - 1
 _ports = itertools.count(20_000, 10)  # jobs on the same hosts need different ports
 _processes: dict[int, multiprocessing.process.BaseProcess] = {}  # the running ranks, by PID
 
@@ -203,6 +207,13 @@ def _kill_ranks(pids: Sequence[int]) -> None:
         process.close()
 
 
+def _apply_malloc_variables() -> None:
+    """Makes glibc follow the environment, which it has read only at the fork server's start."""
+    for name, parameter in _MALLOC_PARAMETERS.items():
+        if name in os.environ:
+            ctypes.CDLL(None).mallopt(parameter, min(int(os.environ[name]), _INT_MAX))
+
+
 def _run_rank(
     driver: Connection, namespace: str, host: str, cores: Iterable[int], environment: dict[str, str]
 ) -> None:
@@ -213,5 +224,6 @@ def _run_rank(
     os.sched_setaffinity(0, cores)
     os.environ.clear()
     os.environ.update(environment)
+    _apply_malloc_variables()
     c10d_backend.register()  # `import torch` called it before HORA_REPLACE_GLOO was set
     serve(driver)

@@ -62,8 +62,8 @@ SUITES = {
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
 # The rows that the manual shows, in the order of its tables. Together they take about an hour.
 PUBLISHED = [
-    *("T11", "T2", "T1:4 hosts", "T8", "T9", "T7:ResNet-50", "T10", "N6:Switch", "N8:Switch"),
-    *("R2:`Trainer`, lost rank", "R1", "T5:`wrap_optimizer`, digits", "T5:DDP, digits"),
+    *("T14", "T11", "T2", "T1:4 hosts", "T8", "T9", "T7:ResNet-50", "T10", "N6:Switch", "T15"),
+    *("R2:`Trainer`, lost rank", "T5:`wrap_optimizer`, digits", "T5:DDP, digits"),
     *("T5:28 MB MLP", "H1:MLP, AdamW", "H1:GPT", "B2", "S1", "S2", "A2"),
     *("N1:CUBIC", "N2:CUBIC", "N3:8 hosts, CUBIC", "N4:CUBIC", "N9", "N7", "N5", "T3"),
     *("H5", "H3", "C4"),

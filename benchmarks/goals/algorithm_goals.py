@@ -10,7 +10,7 @@ import json
 import math
 
 from benchmarks.algorithms import calls
-from benchmarks.goals.jobs import JobSpec, Link, built_program, run_program
+from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec, Link, built_program, run_program
 from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.results import KIB, MIB
 
@@ -19,7 +19,8 @@ STALENESS = {"synchronous": 0, "staleness 3": 3, "asynchronous": math.inf}
 
 
 def two_hosts(mbit: int, backend: str = "tcp") -> JobSpec:
-    return JobSpec((*PLAINTEXT, ("HORA_BACKEND", backend)), Link(mbit=mbit), ranks=(2, 2))
+    variables = (*PLAINTEXT, *KEEP_FREED_MEMORY, ("HORA_BACKEND", backend))
+    return JobSpec(variables, Link(mbit=mbit), ranks=(2, 2))
 
 
 @goal("A2")

@@ -98,7 +98,7 @@ def _add_process_set() -> Prepared:
 INIT = "`init_process_group`"
 NEW_GROUP = "`new_group`"
 ADD_PROCESS_SET = "`add_process_set`"
-DDP_STEP = "DDP step, 3 MB"
+DDP_STEP = "DDP's exchange of 3 MB of gradients"
 _SIZES = {
     "all_reduce": (4, 128 * KIB),
     "broadcast": (4, 128 * KIB),

@@ -16,17 +16,18 @@ from benchmarks.goals.collectives import (
     hvd_collective,
     mpi_collective,
 )
-from benchmarks.goals.jobs import JobPool, JobSpec
+from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobPool, JobSpec
 from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, REFERENCE, format_size
 from benchmarks.goals.training_steps import torch_step, wrapped_step
 
 MAX_SLOWDOWN = 1.1
-ALONE = JobSpec(ranks=(1,))  # horarun gives a single rank a thread for each core
+TRAINING = JobSpec(KEEP_FREED_MEMORY)
+ALONE = replace(TRAINING, ranks=(1,))  # horarun gives a single rank a thread for each core
 HOROVOD = JobSpec(is_horovod=True)
 # wrap_optimizer takes part in every backward pass of its process, and would slow other variants.
-WRAPPED = JobSpec(label="wrap_optimizer")
-SHARDED = JobSpec(label="ShardedUpdate")
+WRAPPED = replace(TRAINING, label="wrap_optimizer")
+SHARDED = replace(TRAINING, label="ShardedUpdate")
 # The wrapper, the workload and the seconds of each row. A single turn varies by about 5 %, so a row
 # needs dozens of turns to resolve a limit.
 TRAINING_STEPS = {
@@ -58,8 +59,8 @@ def sharded_update_step_time(bench: Bench) -> None:
         variants = [
             Variant("hora", wrapped_step, (workload, True), SHARDED),
             Variant("AllReduce", wrapped_step, (workload,), WRAPPED),
-            Variant("no communication", training_steps.local_step, (workload,)),
-            Variant("Gloo", torch_step, (workload, "DDP", "gloo")),
+            Variant("no communication", training_steps.local_step, (workload,), TRAINING),
+            Variant("Gloo", torch_step, (workload, "DDP", "gloo"), TRAINING),
             Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE),
         ]
         times = bench.times(variants, seconds=20)
@@ -189,11 +190,11 @@ def training_step_times(bench: Bench, python: str, limit: float) -> None:
         if wrapper == "`wrap_optimizer`":
             hora = Variant("hora", wrapped_step, (workload,), WRAPPED)
         elif wrapper == "`DistributedOptimizer`":
-            hora = Variant("hora", training_steps.distributed_optimizer_step, (workload,))
+            hora = Variant("hora", training_steps.distributed_optimizer_step, (workload,), TRAINING)
         else:
-            hora = Variant("hora", torch_step, (workload, wrapper, "hora"))
+            hora = Variant("hora", torch_step, (workload, wrapper, "hora"), TRAINING)
         baseline = "FSDP2" if wrapper == "FSDP2" else "DDP"
-        gloo = Variant("Gloo", torch_step, (workload, baseline, "gloo"))
+        gloo = Variant("Gloo", torch_step, (workload, baseline, "gloo"), TRAINING)
         alone = Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE)
         times = compare(bench, python, case, [hora, gloo, alone], seconds, limit=limit)
         bench.record("steps", case, times)

@@ -27,6 +27,12 @@ from benchmarks.goals.results import ROOT
 SERVER_PORT = 29_750
 HOROVOD_CYCLE_MS = 1  # Horovod's default
 QUIET = {"HORA_LOG_LEVEL": "error"}  # every job on emulated hosts would describe its start
+# In a training step, all libraries have these variables. glibc would otherwise return the step's
+# freed memory to the system, and the number of page faults would differ between libraries and runs.
+KEEP_FREED_MEMORY = (
+    ("MALLOC_TRIM_THRESHOLD_", "4000000000"),
+    ("MALLOC_MMAP_THRESHOLD_", "1000000000"),
+)
 WORKER = ("-c", "from benchmarks.goals.worker import main; main()")
 # Takes the place of ssh. Launchers put options before and after the host.
 _SSH = """#!/bin/sh
@@ -214,7 +220,12 @@ def login_shell(
 
 @contextmanager
 def launch_horovod(
-    network: Network, *, ranks_per_host: int = 1, divides_cores: bool = False, cores: int = 0
+    network: Network,
+    variables: Iterable[tuple[str, str]] = (),
+    *,
+    ranks_per_host: int = 1,
+    divides_cores: bool = False,
+    cores: int = 0,
 ) -> Iterator[Ranks]:
     """Yields ranks on each host, which have the interpreter of the real Horovod.
 
@@ -222,7 +233,7 @@ def launch_horovod(
     """
     size = ranks_per_host * len(network.names)
     hosts = ",".join(f"{name}:{ranks_per_host}" for name in network.names)
-    command = peers.horovod_variables()
+    command = [*peers.horovod_variables(), *map("=".join, variables)]
     command += _horovod_command("-hosts", hosts, "-n", str(size), cores=cores)
     with (
         login_shell(network, divides_cores=divides_cores) as on_h1,

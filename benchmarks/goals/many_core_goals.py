@@ -20,7 +20,7 @@ from benchmarks.goals import paired, scaling_steps
 from benchmarks.goals.measure import Bench, goal
 from benchmarks.goals.network_goals import Setup, emulated
 from benchmarks.goals.paired import Samples
-from benchmarks.goals.results import DDP_ON_GLOO, WITHOUT_TLS
+from benchmarks.goals.results import DDP_ON_GLOO, NO_COMMUNICATION, WITHOUT_TLS
 from benchmarks.goals.scaling_steps import Gradients, Sample
 from benchmarks.goals.step_cost_goals import record_estimates, record_means
 from benchmarks.goals.step_timing import Schedule, start_jobs, time_steps
@@ -32,7 +32,7 @@ class Layout:
 
     hosts: int
     cores: int  # emulated ones; with 0, each host has its share of the real cores
-    turns: int = 3
+    turns: int = 5
 
     @property
     def slowdown(self) -> int:
@@ -47,7 +47,7 @@ ONE_CORE = Layout(2, 1)
 EIGHT_CORES = Layout(2, 8)
 # The layouts of a group share their hosts and their turns. The last one validates the emulation.
 GROUPS = ([ONE_CORE, Layout(2, 4), EIGHT_CORES], [Layout(4, 4)], [Layout(2, 0, turns=15)])
-LIBRARIES = ("hora", WITHOUT_TLS, DDP_ON_GLOO, "Horovod")
+LIBRARIES = ("hora", WITHOUT_TLS, DDP_ON_GLOO, "Horovod", NO_COMMUNICATION)
 LINK_MBIT = 25_000
 TENSOR_BYTES = 24_000_000
 BACKGROUND_TENSORS = 12
@@ -96,6 +96,11 @@ def measure_case(
 
     ``warm`` collects the jobs that have had their untimed turn with the slowdown.
     """
+    if case != STEP:
+        started = {
+            layout: {name: job for name, job in jobs.items() if name != NO_COMMUNICATION}
+            for layout, jobs in started.items()
+        }
     layouts = {job: layout for layout, jobs in started.items() for job in jobs.values()}
     threads = defaultdict(list)
 

@@ -26,6 +26,7 @@ from benchmarks.cluster.ranks import JobError, Ranks, fork_ranks, run_script
 from benchmarks.goals import cluster_calls, cluster_goals, network_calls, peers, worker
 from benchmarks.goals.cluster_calls import DDP_STEP, INIT, NEW_GROUP
 from benchmarks.goals.jobs import (
+    KEEP_FREED_MEMORY,
     QUIET,
     Link,
     launch_horovod,
@@ -237,7 +238,7 @@ def collectives_on_distant_hosts(bench: Bench) -> None:
 
 @goal("N4", LARGE_DISTANT_SETUPS)
 def ddp_step_on_distant_hosts(bench: Bench) -> None:
-    """DDP step with 3 MB of gradients on 16 distant hosts."""
+    """DDP's exchange of 3 MB of gradients on 16 distant hosts."""
     for label in filter(bench.selects, LARGE_DISTANT_SETUPS):
         seconds = {}
         with bench.part(), emulated(bench, LARGE_DISTANT_SETUPS[label]) as network:
@@ -287,7 +288,7 @@ def fine_tune(network: Network, library: str, arguments: Sequence[str], **variab
     model, *rest = arguments
     with (
         tempfile.NamedTemporaryFile("r") as result,
-        torch_job(network, library, **variables) as job,
+        torch_job(network, library, **variables, **dict(KEEP_FREED_MEMORY)) as job,
     ):
         if library == GLOO_FP16:
             job.call(add_fp16_hook)

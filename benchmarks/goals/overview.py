@@ -1,4 +1,4 @@
-"""The README's table and chart. Both show hora's speed in the same cases."""
+"""The README's chart of hora's speed, and its sentence on restarts."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.goals import plot
-from benchmarks.goals.markdown import TIE, speed_cell, speed_text, table
-from benchmarks.goals.results import DDP_ON_GLOO, DDP_ON_HORA, ROOT, WITHOUT_TLS, Row, Tables
+from benchmarks.goals.markdown import TIE, speed_text
+from benchmarks.goals.results import DDP_ON_GLOO, ROOT, Row, Tables
 
 CHART = ROOT / "docs" / "overview-results.svg"
 RESTART_CASE = "Hugging Face `Trainer`, lost rank"
 COLORS = {"Gloo": "#d55e00", "Horovod": "#0072b2"}  # of the bars, by peer
 TICKS = (0.25, 0.5, 1, 2, 5, 10, 20)
+TIE_OPACITY = 0.35
 
 
 @dataclass(frozen=True)
@@ -22,31 +23,22 @@ class Case:
     title: str
     table: str
     row: str
-    variant: str = "hora"
 
 
-_RACKS = "Simulated ResNet-50, 2 racks of 4 hosts"
-_DISTANT = "DDP step, 3 MB, 16 hosts, CUBIC"
 CASES = (
-    Case("Allreduce of 12 KB, fast link, encrypted", "two-hosts", "12 KB, unlimited link, TLS"),
-    Case("Allreduce of 64 MiB, one host", "one-host", "allreduce, 64 MiB"),
-    Case("Small DDP step, 16 distant hosts †", "distant", _DISTANT),
-    Case("Simulated ResNet-50 step, slow rack uplink", "step-time", _RACKS),
-    Case("MLP step, one host", "steps", "`wrap_optimizer`, 28 MB MLP"),
-    Case("ResNet-18 step, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s"),
-    Case("ResNet-18 step, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s"),
-    Case("… without encryption", "step-time", "ResNet-18, 10 Gbit/s", WITHOUT_TLS),
-    Case("… with DDP †", "step-time", "ResNet-18, 10 Gbit/s", DDP_ON_HORA),
-    Case("Transformer step, 10 Gbit/s", "step-time", "Transformer, 10 Gbit/s"),
-    Case("Simulated ResNet-50 step, 10 Gbit/s", "step-time", "Simulated ResNet-50, 10 Gbit/s"),
-    Case("Allreduce of 25 MB, fast link, encrypted", "two-hosts", "25 MB, unlimited link, TLS"),
+    Case("Simulated step\n8 cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, step"),
+    Case("Allreduce of 24 MB\n8 cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, blocking"),
+    Case("Allreduce of 24 MB\n1 core, 25 Gbit/s", "many-cores-time", "2 hosts, 1 core, blocking"),
+    Case("Allreduce of 12 KB\n1 core, unlimited link", "two-hosts", "12 KB, unlimited link, TLS"),
+    Case("ResNet-18 step\n1 core, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s"),
+    Case("ResNet-18 step\n1 core, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s"),
 )
 
 
 def measured_cases(tables: Tables) -> dict[Case, Row]:
     """Returns the row of each case that has been measured."""
     rows = {case: tables.get(case.table, {}).get(case.row) for case in CASES}
-    return {case: row for case, row in rows.items() if row and case.variant in row.values}
+    return {case: row for case, row in rows.items() if row}
 
 
 def _column_of(peer: str, row: Row) -> str:
@@ -63,19 +55,10 @@ def _restart_sentence(tables: Tables) -> str:
 
 
 def summary(tables: Tables) -> str:
-    """Returns the README's chart, its table and the time of a restart."""
-    cases = measured_cases(tables)
-    lines = [
-        [case.title, *(speed_cell(row, case.variant, _column_of(x, row)) for x in COLORS)]
-        for case, row in cases.items()
-    ]
-    description = "hora's speed against Gloo and Horovod, in the cases of the table below"
-    paragraphs = [
-        f"![{description}]({CHART.relative_to(ROOT)})" if cases else "",
-        table(["hora's speed (above 1× is faster)", *(f"Against {x}" for x in COLORS)], lines),
-        _restart_sentence(tables),
-    ]
-    return "\n\n".join(filter(None, paragraphs))
+    """Returns the README's chart and the time of a restart."""
+    description = "hora's speed against Gloo and Horovod on two hosts"
+    chart = f"![{description}]({CHART.relative_to(ROOT)})" if measured_cases(tables) else ""
+    return "\n\n".join(filter(None, (chart, _restart_sentence(tables))))
 
 
 def draw_chart(tables: Tables, target: Path) -> None:
@@ -84,16 +67,17 @@ def draw_chart(tables: Tables, target: Path) -> None:
     from matplotlib.patches import Patch
 
     cases = measured_cases(tables)
-    figure = Figure(figsize=(6.4, 0.9 + 0.34 * len(cases)), layout="constrained")
+    figure = Figure(figsize=(6.4, 0.9 + 0.48 * len(cases)), layout="constrained")
     axes = figure.subplots()
-    for line, (case, row) in enumerate(cases.items()):
+    for line, row in enumerate(cases.values()):
         peers = [peer for peer in COLORS if _column_of(peer, row) in row.values]
         for index, peer in enumerate(peers):
             column = _column_of(peer, row)
-            text = speed_text(row, case.variant, column)
-            speed = 1 if text == TIE else row.speed(case.variant, column)
+            text = speed_text(row, "hora", column)
+            speed = row.speed("hora", column)
+            opacity = TIE_OPACITY if text == TIE else 1
             position = line + 0.4 * (index - (len(peers) - 1) / 2)
-            axes.barh(position, speed - 1, height=0.38, left=1, color=COLORS[peer])
+            axes.barh(position, speed - 1, height=0.38, left=1, color=COLORS[peer], alpha=opacity)
             axes.annotate(
                 text,
                 (speed, position),
@@ -102,7 +86,6 @@ def draw_chart(tables: Tables, target: Path) -> None:
                 ha="left" if speed >= 1 else "right",
                 va="center",
                 size=8,
-                color=COLORS[peer] if text == TIE else "black",  # a tie has no bar
             )
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set_xscale("log")
@@ -111,7 +94,7 @@ def draw_chart(tables: Tables, target: Path) -> None:
     low, high = axes.get_xlim()
     axes.set_xticks([x for x in TICKS if low <= x <= high])
     axes.xaxis.set_major_formatter("{x:g}×")
-    axes.set_xlabel("hora's speed (above 1× is faster)")
+    axes.set_xlabel("hora's speed on two hosts (above 1× is faster)")
     axes.set_yticks(range(len(cases)), [case.title for case in cases])
     axes.set_ylim(len(cases) - 0.5, -0.5)
     axes.tick_params(axis="y", length=0)

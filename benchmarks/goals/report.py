@@ -18,9 +18,11 @@ from benchmarks.goals.results import (
     DDP_ON_HORA,
     GLOO_FP16,
     HOROVOD_ALONE,
+    KEPT,
     NO_COMMUNICATION,
     ONE_PROCESS,
     OPTIMIZER,
+    RETURNED,
     ROOT,
     TRIPS,
     WITHOUT_TLS,
@@ -39,12 +41,10 @@ PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
 # The heading of the first column of each table that has a column for each library.
 TRAINING_TABLES = {
-    "tied-fine-tuning": "Tied embeddings",
     "steps": "Training step",
     "inference": "Generation",
     "restarts": "From a kill to the next step",
 }
-LONG_TIMES = (TRAINING_TABLES["tied-fine-tuning"], TRAINING_TABLES["restarts"])  # in seconds
 COLLECTIVE_TABLES = {
     "switch": "Switch, 16 MiB",
     "racks": "Racks, 16 MiB",
@@ -59,7 +59,7 @@ COLLECTIVE_TABLES = {
 # The tables that a page shows. Publishing saves no others.
 TABLES = {
     *TRAINING_TABLES, *COLLECTIVE_TABLES, "step-time", "compiled", "fine-tuning", "compression",
-    "stragglers", "commits", "idle", "allreduce-cpu",
+    "stragglers", "idle", "allreduce-cpu", "many-cores-time", "freed-memory",
 }  # fmt: skip
 # The label of each further line of a training step between hosts.
 STEP_VARIANTS = {
@@ -94,7 +94,7 @@ def comparison(heading: str, rows: dict[str, Row]) -> str:
         cells = cells_of(row, names)
         if heading.endswith(TRIPS):
             cells = [cell.removesuffix(f" {TRIPS}") for cell in cells]
-        elif heading in LONG_TIMES:
+        elif heading == TRAINING_TABLES["restarts"]:
             cells = [f"{row.values[name]:.1f} s" for name in names]
         lines.append([case.removesuffix(", CUBIC"), *cells, speed_against_best(row)])
     return table([heading, *names, "Speed"], lines)
@@ -110,6 +110,22 @@ def fine_tuning(tables: Tables) -> str:
         cells = (f"{x:.1f} s ({gloo / x:.1f}×)" if x else "–" for x in others)
         lines.append([case, f"{gloo:.1f} s", *cells])
     return table(["Network", "Gloo", *columns.values()], lines)
+
+
+def many_cores(tables: Tables) -> str:
+    """Returns the times on hosts with many cores, with hora's speed against both peers."""
+    columns = {
+        "hora": "hora",
+        WITHOUT_TLS: "Without TLS",
+        DDP_ON_GLOO: "Gloo",
+        "Horovod": "Horovod",
+    }
+    lines = [
+        [case, *cells_of(row, list(columns))]
+        + [speed_cell(row, "hora", peer) for peer in (DDP_ON_GLOO, "Horovod")]
+        for case, row in tables.get("many-cores-time", {}).items()
+    ]
+    return table(["Case", *columns.values(), "Speed against Gloo", "Against Horovod"], lines)
 
 
 def step_times(tables: Tables) -> str:
@@ -190,10 +206,13 @@ def idle(tables: Tables) -> str:
     )
 
 
-def commits(tables: Tables) -> str:
-    rows = tables.get("commits", {})
-    lines = [[case, *cells_of(row, ("commit", "step"))] for case, row in rows.items()]
-    return table(["At the commit", "Commit", "Training step"], lines)
+def freed_memory(tables: Tables) -> str:
+    """Returns the time of a step with glibc's defaults, and if glibc keeps freed memory."""
+    lines = [
+        [library, *cells_of(row, (RETURNED, KEPT)), difference_cell(row, KEPT, RETURNED)]
+        for library, row in tables.get("freed-memory", {}).items()
+    ]
+    return table(["Transformer, 10 Gbit/s", "Default", "With the variables", "Effect"], lines)
 
 
 def origins(tables: Tables) -> str:
@@ -216,13 +235,14 @@ def render(tables: Tables) -> dict[Path, str]:
     algorithms = load(path_of("algorithms"))
     training = {name: comparison(x, tables.get(name, {})) for name, x in TRAINING_TABLES.items()}
     training |= {
+        "many-cores": many_cores(tables),
         "step-time": step_times(tables),
         "compiled": compiled(tables),
         "fine-tuning": fine_tuning(tables),
         "sharded-update": sharded_update(tables),
         "compression": compression(algorithms["compression"]),
         "stragglers": stragglers(algorithms["stragglers"]),
-        "commits": commits(tables),
+        "freed-memory": freed_memory(tables),
         "origin": origins(tables | algorithms),
     }
     collectives = {

@@ -34,6 +34,8 @@ GLOO_FP16 = "Gloo with `fp16_compress_hook`"
 NO_COMMUNICATION = "no communication"
 HOROVOD_ALONE = f"Horovod, {NO_COMMUNICATION}"  # on Horovod's older PyTorch
 HOROVOD_ADJUSTED = "Horovod, adjusted"  # its time for communication, plus this PyTorch's step
+KEPT = "kept"  # the columns of the table "freed-memory"
+RETURNED = "returned"
 ALLREDUCE_BYTES = 50_000_000  # in the table "allreduce-cpu"
 
 

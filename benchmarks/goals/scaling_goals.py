@@ -268,6 +268,7 @@ def training_regressions(bench: Bench) -> None:
 def run_horovod_script(network: Network, prefix: Path, arguments: Sequence[str], *env: str) -> dict:
     """Runs horovod_fine_tune.py with the ``horovodrun`` and the interpreter of ``prefix``."""
     model, data, steps = arguments
+    env += tuple(map("=".join, jobs.KEEP_FREED_MEMORY))
     hosts = ",".join(f"{name}:1" for name in network.names)
     horovodrun = [f"{prefix}/bin/horovodrun", "-np", str(len(network.names)), "-H", hosts]
     horovodrun += ["--network-interfaces", "eth0", "--disable-cache"]

@@ -7,6 +7,7 @@ turn. Each of the two ranks has its own half of the cores.
 from __future__ import annotations
 
 import functools
+import itertools
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -14,9 +15,16 @@ from benchmarks.goals import models, paired, scaling_steps
 from benchmarks.goals.measure import Bench, goal
 from benchmarks.goals.network_goals import Setup, emulated
 from benchmarks.goals.paired import Estimate, Figures, Samples
-from benchmarks.goals.results import DDP_ON_GLOO, NO_COMMUNICATION, OPTIMIZER, WITHOUT_TLS
+from benchmarks.goals.results import (
+    DDP_ON_GLOO,
+    KEPT,
+    NO_COMMUNICATION,
+    OPTIMIZER,
+    RETURNED,
+    WITHOUT_TLS,
+)
 from benchmarks.goals.scaling_goals import check_difference
-from benchmarks.goals.step_timing import PAIRS, Schedule, start_jobs, time_steps
+from benchmarks.goals.step_timing import PAIRS, Schedule, start_job, start_jobs, time_steps
 
 LAYOUTS = {"one host": 1, "two hosts": 2}
 GRADIENT_COUNTS = (400, 4000)
@@ -24,6 +32,7 @@ QUICK_GRADIENT_COUNTS = (4, 40)
 GRADIENT_SCHEDULE = Schedule(turns=30, warmup_steps=5, pause_s=0.005)
 SMALL_MODEL_STEPS = 5  # per turn; a single one is too short to be precise
 TRANSFER_SCHEDULE = Schedule(turns=80, warmup_steps=3, pause_s=0.005)
+FREED_MEMORY_SCHEDULE = Schedule(turns=25, warmup_steps=3)
 # The largest added time of a transfer, as a multiple of that of DDP on Gloo.
 TRANSFER_LIMITS = {WITHOUT_TLS: 0.75, "hora": 1.4}
 
@@ -112,3 +121,21 @@ def time_added_by_transfer(bench: Bench) -> None:
         for name in (name for name in TRANSFER_LIMITS if name in ratios):
             limit = TRANSFER_LIMITS[name]
             bench.at_most(f"{name}, added time over Gloo's", ratios[name].mean, limit)
+
+
+@goal("T15")
+def effect_of_freed_memory(bench: Bench) -> None:
+    """The transformer's step of T11, if glibc keeps freed memory and if it returns it."""
+    workload = models.DIGITS if bench.is_quick else models.TRANSFORMER
+    libraries = ("hora", DDP_ON_GLOO)
+    started = {}
+    with emulated(bench, Setup(hosts=2, mbit=10_000)) as network, ExitStack() as stack:
+        start = functools.partial(start_job, bench, network, divides_cores=True)
+        for library, memory in itertools.product(libraries, (KEPT, RETURNED)):
+            job = stack.enter_context(start(library, keeps_freed_memory=memory == KEPT))
+            job.call(scaling_steps.prepare_real, workload)
+            started[f"{library}, {memory}"] = job
+        seconds = time_steps(bench, started, FREED_MEMORY_SCHEDULE).seconds
+    for library in libraries:
+        samples = {memory: seconds[f"{library}, {memory}"] for memory in (KEPT, RETURNED)}
+        bench.record("freed-memory", library, Figures(samples, [(KEPT, RETURNED)]))

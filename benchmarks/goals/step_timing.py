@@ -100,18 +100,20 @@ def start_job(
     divides_cores: bool = False,
     *,
     cores: int = 0,
+    keeps_freed_memory: bool = True,
 ) -> Iterator[Ranks]:
     """Yields the initialized job of one of ``LIBRARIES``.
 
     If ``cores`` is not 0, each rank has that many emulated cores.
     """
     library = LIBRARIES[name]
+    malloc = jobs.KEEP_FREED_MEMORY if keeps_freed_memory else ()
     if library.is_horovod:
         ranks = jobs.launch_horovod(
-            network, ranks_per_host=ranks_per_host, divides_cores=divides_cores, cores=cores
+            network, malloc, ranks_per_host=ranks_per_host, divides_cores=divides_cores, cores=cores
         )
     else:
-        variables = jobs.QUIET | {"HORA_RACKS": network.racks()} | dict(library.variables)
+        variables = jobs.QUIET | {"HORA_RACKS": network.racks()} | dict(library.variables + malloc)
         preload = []
         if cores:
             variables |= many_cores.variables(cores)

@@ -18,11 +18,12 @@ from support.package import manual
 
 pytest.importorskip("torch")
 
-from benchmarks.cluster.network import unavailable_reason
+from benchmarks.cluster.network import Network, unavailable_reason
+from benchmarks.cluster.ranks import fork_ranks
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
-from benchmarks.goals.many_core_goals import CASES, EIGHT_CORES, hosts_with_many_cores
+from benchmarks.goals.many_core_goals import CASES, EIGHT_CORES, STEP, hosts_with_many_cores
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.results import DDP_ON_GLOO, EARLIER, WITHOUT_TLS
+from benchmarks.goals.results import DDP_ON_GLOO, EARLIER, NO_COMMUNICATION, WITHOUT_TLS
 from benchmarks.goals.scaling_goals import compared, scaling_on_switch
 
 TIMEOUT_S = 300
@@ -122,12 +123,26 @@ def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):
     with Bench(is_quick=True, omitted=["Horovod"], prints_profiles=True) as bench:
         outcome = bench.measure(hosts_with_many_cores, "8 cores")
     assert not outcome.states & {"FAILED", "incomplete"}
+    libraries = {"hora", WITHOUT_TLS, DDP_ON_GLOO}
     for case in CASES:
         cpu = outcome.tables["many-cores-cpu"][EIGHT_CORES.row(case)].values
-        assert cpu.keys() == {"hora", WITHOUT_TLS, DDP_ON_GLOO} and min(cpu.values()) > 0
+        baseline = {NO_COMMUNICATION} if case == STEP else set()
+        assert cpu.keys() == libraries | baseline and min(cpu.values()) > 0
     output = capfd.readouterr().out
     assert output.count("speed over Gloo's") == len(CASES)
-    assert output.count(" main ") == len(CASES) * len(cpu)
+    assert output.count(" main ") == len(CASES) * len(libraries) + 1
+
+
+@pytest.mark.parametrize("variables", [(), jobs.KEEP_FREED_MEMORY], ids=["default", "kept"])
+def test_forked_ranks_follow_the_variables_that_keep_freed_memory(variables):
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    # By default, glibc maps each block of this size anew.
+    allocate = "bytearray(64 << 20)[0]"
+    faults = "__import__('resource').getrusage(0).ru_minflt"
+    with Network(1) as network, fork_ranks(network, [1], dict(variables)) as job:
+        _, before, _, after = (job.call(eval, x)[0] for x in (allocate, faults) * 2)
+    assert (after - before < 16) == bool(variables), after - before
 
 
 def test_cluster_goals_run_on_a_few_hosts():

@@ -68,6 +68,7 @@ def step_seconds(monkeypatch):
         (scaling_goals, "emulated"),
         (scaling_goals, "start_job"),
         (step_cost_goals, "emulated"),
+        (step_cost_goals, "start_job"),
         (step_timing, "start_job"),
     ):
         monkeypatch.setattr(
@@ -196,26 +197,46 @@ def test_pages_show_horovod_beside_hora():
     [
         (0.8, "1.2×", "20.0 ± 0.0% shorter"),
         (1.0, "tie", "tie (+0.0 ± 0.0%)"),
-        (1.25, "**0.80×**", "**25.0 ± 0.0% longer**"),
+        (1.25, "0.80×", "**25.0 ± 0.0% longer**"),
     ],
 )
 def test_readme_and_chart_follow_the_results(step_seconds, tmp_path, own, speed, difference):
     step_seconds |= {"hora": own, "hora without TLS": 0.5, "Horovod": 3 * own}
     tables = saved(tmp_path, Bench().measure(GOALS["T11"], "ResNet-18"))
     pages = report.render(tables)
-    assert f"| ResNet-18 step, 10 Gbit/s | {speed} | 3.0× |" in pages[report.README]
-    assert "| … without encryption | 2.0× |" in pages[report.README]
+    assert "](docs/overview-results.svg)" in pages[report.README]
     assert f" ms | {difference} | 66.7 ± 0.0% shorter |" in pages[report.PAGE]
     assert "| … without TLS |  | 500 ms | 50.0 ± 0.0% shorter |" in pages[report.PAGE]
     overview.draw_chart(tables, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text()
-    assert f">{speed.strip('*')}<" in chart and ">ResNet-18 step, 10 Gbit/s<" in chart
+    assert all(f">{text}<" in chart for text in (speed, "3.0×", "1 core, 10 Gbit/s"))
 
 
 def test_readme_shows_all_of_its_cases():
     tables = results.load(results.path_of("comparisons"))
     assert tuple(overview.measured_cases(tables)) == overview.CASES
-    assert all(f">{case.title}<" in overview.CHART.read_text() for case in overview.CASES)
+    lines = [line for case in overview.CASES for line in case.title.splitlines()]
+    assert all(f">{line}<" in overview.CHART.read_text() for line in lines)
+
+
+def test_page_shows_the_hosts_with_many_cores():
+    times = {"hora": [0.02] * 2, "hora without TLS": [0.01] * 2}
+    times |= {"DDP on Gloo": [0.04] * 2, "Horovod": [0.01] * 2}
+    outcome = Bench().measure(
+        lambda bench: step_cost_goals.record_means(bench, "many-cores-time", "case", times)
+    )
+    line = "| case | 20 ms | 10 ms | 40 ms | 10 ms | 2.0× | **0.50×** |"
+    assert line in report.render(outcome.tables)[report.PAGE]
+
+
+def test_effect_of_freed_memory_compares_each_library_with_itself(step_seconds):
+    step_seconds |= {"hora, returned": 1.25, "DDP on Gloo, kept": 0.5}
+    assert report.freed_memory(Bench().measure(GOALS["T15"]).tables).splitlines()[2:] == [
+        "| hora | 1,250 ms | 1,000 ms | 20.0 ± 0.0% shorter |",
+        "| DDP on Gloo | 1,000 ms | 500 ms | 50.0 ± 0.0% shorter |",
+    ]
+    calls = step_cost_goals.start_job.call_args_list
+    assert [call.kwargs["keeps_freed_memory"] for call in calls] == [True, False] * 2
 
 
 @pytest.mark.parametrize(
@@ -355,23 +376,23 @@ def test_compiled_model_is_compared_with_its_compiled_step_without_communication
     ]
 
 
-def test_every_network_and_the_tied_embeddings_reach_the_page(step_seconds, monkeypatch, tmp_path):
+def test_every_network_reaches_the_page(step_seconds, tmp_path):
     step_seconds["hora"] = 3.0
-    runs = {"hora": {"seconds": 12.3, "loss": 3.0}, "Gloo": {"seconds": 24.6, "loss": 3.0}}
+    outcomes = [Bench().measure(GOALS[name]) for name in ("T7", "T8", "T9")]
+    page = report.render(saved(tmp_path, *outcomes))[report.PAGE]
+    for cells in ("(40 ms) | 2,700 ms", "of 3 ranks | 667 ms", "racks of 4 hosts | 2,500 ms"):
+        assert f"{cells} | 3,000 ms |" in page
+    assert "| … with `DistributedOptimizer` |  | 1,000 ms |" in page
+
+
+@pytest.mark.parametrize(("loss", "status"), [(3.0, "holds"), (3.1, "FAILED")])
+def test_model_with_tied_embeddings_must_reach_the_loss_of_gloo(monkeypatch, loss, status):
+    runs = {"hora": {"seconds": 12.3, "loss": loss}, "Gloo": {"seconds": 24.6, "loss": 3.0}}
     monkeypatch.setattr(network_goals, "fine_tune", lambda network, name, arguments: runs[name])
     monkeypatch.setattr(network_goals, "emulated", lambda *_: contextlib.nullcontext())
     for name in ("require_hosts", "download_model"):
         monkeypatch.setattr(network_goals, name, mock.Mock())
-    path = tmp_path / "comparisons.json"
-    for name in ("T7", "T8", "T9", "N8"):
-        results.save(path, Bench().measure(GOALS[name]).tables, RUN.format("abc1234"))
-    page = report.render(results.load(path))[report.PAGE]
-    for cells in ("(40 ms) | 2,700 ms", "of 3 ranks | 667 ms", "racks of 4 hosts | 2,500 ms"):
-        assert f"{cells} | 3,000 ms |" in page
-    assert "| … with `DistributedOptimizer` |  | 1,000 ms |" in page
-    assert "| Racks | 12.3 s | 24.6 s | 2.0× Gloo |" in page
-    runs["hora"]["loss"] = 3.1
-    assert Bench().measure(GOALS["N8"]).status == "FAILED"
+    assert Bench().measure(GOALS["N8"]).status == status
 
 
 def counting_job(name, order):
