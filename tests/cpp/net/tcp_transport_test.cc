@@ -567,6 +567,32 @@ TEST_P(TcpTransportTest, TransferSurvivesAnOutageOfItsConnections) {
   }
 }
 
+class QueuedBurstTest : public TcpTransportTest {};
+INSTANTIATE_TEST_SUITE_P(Settings, QueuedBurstTest,
+                         ::testing::Values(Setting{.name = "Threads",
+                                                   .control = SecurityMode::kTls,
+                                                   .data = SecurityMode::kTls,
+                                                   .threads = 4}),
+                         NameOfSetting);
+
+// The socket takes the first chunk without blocking, as the queues of a slow link take a burst.
+TEST_P(QueuedBurstTest, OpensNoConnectionsForThreads) {
+  options_.striping.parallel_burst_bytes = 64 * kKiB;
+  options_.silence_warning = seconds(600);  // no repair replaces the stalled connection
+  Start(3);
+  Bytes sent = RandomBytes(2 * kMiB);
+  Port a(Rank(0), 1), b(Rank(1), 1), c(Rank(2), 1);
+  a.ExpectOk(a.Send(1, kOtherTag, {}));  // only one end dials, so no handshake is left over
+  b.ExpectOk(b.Receive(0, kOtherTag));
+  DropPackets(/*includes_listeners=*/false);
+  const std::ptrdiff_t before = CountDescriptors();
+  a.Send(1, kTag, Over(sent));
+  a.ExpectOk(a.Send(2, kOtherTag, {}));  // this dial follows those of any stripes
+  c.ExpectOk(c.Receive(0, kOtherTag));
+  EXPECT_EQ(CountDescriptors() - before, 2);
+  for (const auto& transport : transports_) transport->Close(/*timeout=*/{});
+}
+
 // CTest label: tsan-ci
 TEST_P(TcpTransportTest, PeerThatFreezesDuringATransferFailsIt) {
   options_.heartbeat = seconds(1);
@@ -690,7 +716,8 @@ TEST_P(TcpTransportTest, BorrowedMemoryIsCopiedOnlyWhenItsOperationEnds) {
   Rank(0).Begin(5, addresses_);
   Channel first = ConnectAsRank1();
   const Bytes before = RandomBytes(100'000, 1), after = RandomBytes(100'000, 2);
-  Bytes canceled = before, closed = before, running = before;
+  // The memory of an operation that has not ended must outlive its port.
+  Bytes canceled = before, closed = before, running = before, later = before;
   const auto send = [&](Port& from, const MessageTag& tag, Bytes& bytes) {
     const std::uint64_t id = from.SendBorrowed(1, tag, Over(bytes));
     EXPECT_TRUE(ReadChunk(first) == before);
@@ -713,7 +740,6 @@ TEST_P(TcpTransportTest, BorrowedMemoryIsCopiedOnlyWhenItsOperationEnds) {
   EXPECT_TRUE(ReadChunk(second) == before);
 
   // Without TLS, a connection that has been repaired no longer borrows.
-  Bytes later = before;
   const std::uint64_t id = port.SendBorrowed(1, kOtherTag, Over(later));
   EXPECT_TRUE(ReadChunk(second) == before);
   port.ExpectOk(id);

@@ -250,13 +250,13 @@ void GradientSender::Reset() {
   set_.reset();
 }
 
-// Returns false if the process set does not exist.
 std::pair<std::uint32_t, GradientSender::Indices> GradientSender::Checksum(
     const py::list& names, const py::object& of_gradient) const {
   const std::shared_ptr<ProcessSet> set = SetOrNull(options_.process_set);
   return records_->Checksum(names, of_gradient, set == nullptr ? nullptr : set->threads());
 }
 
+// Returns false if the process set does not exist.
 bool GradientSender::FindSet() {
   if (set_ == nullptr) set_ = SetOrNull(options_.process_set);
   return set_ != nullptr;

@@ -235,13 +235,15 @@ std::optional<LinkTable::Transfer> LinkTable::BeginTransfer() {
   return std::nullopt;
 }
 
-// On a slow link, a thread soon finds every socket empty or full. One that moves a burst in each
-// direction without that pause limits the throughput.
-void LinkTable::EndTransfer(const Transfer& transfer, std::size_t bytes) {
+// On a slow link, a thread soon finds every socket empty. One that receives a burst without that
+// pause limits the throughput. Sent bytes do not count, because they may only have been queued.
+void LinkTable::EndTransfer(const Transfer& transfer) {
   const LinkResources::Settings& settings = resources_.settings;
-  busy_bytes_ += bytes;
-  is_parallel_ |= settings.threads > 1 && busy_bytes_ >= 2 * settings.striping.parallel_burst_bytes;
+  const std::uint64_t received = transfer.link->receiver().totals().bytes;
   transfer.link->Finish();
+  busy_bytes_ += transfer.link->receiver().totals().bytes - received;
+  is_parallel_ |= settings.threads > 1 && (busy_bytes_ >= settings.striping.parallel_burst_bytes ||
+                                           transfer.link->is_faster_than_thread());
   Settle(*transfer.link);
   Activate(*transfer.link);
 }

@@ -59,7 +59,7 @@ class LinkTable {
   // Begins the transfer of the next connection that has work and no thread, if there is one.
   // Until it has run the transfer, the caller may use only the const methods.
   std::optional<Transfer> BeginTransfer();
-  void EndTransfer(const Transfer& transfer, std::size_t bytes);
+  void EndTransfer(const Transfer& transfer);
   std::size_t ready_connections() const { return ready_.size(); }
   // Returns whether one thread has proved too slow for the network.
   bool is_parallel() const { return is_parallel_; }
@@ -111,7 +111,7 @@ class LinkTable {
   std::vector<PeerLink*> links_;    // those that exist
   std::vector<PeerLink*> active_;   // those that have changed since their last Prepare
   std::deque<PeerLink::Ready> ready_;
-  std::size_t busy_bytes_ = 0;  // transferred since the queue was last empty
+  std::size_t busy_bytes_ = 0;  // received since the queue was last empty
   bool is_parallel_ = false;
   bool redials_ = false;  // a dial that times out starts again
   bool is_closing_ = false;

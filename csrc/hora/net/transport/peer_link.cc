@@ -184,8 +184,22 @@ bool PeerLink::MayGainFromStripes() {
   return primary.rate.BytesPerSecond().value_or(0) >= kLowestFlowLimit;
 }
 
+// The queues of a slow network also take a burst without blocking, but they deliver little of it.
+bool PeerLink::HasKeptUpWithThread() const {
+  const std::size_t min_bytes = resources_.settings.striping.parallel_burst_bytes;
+  if (min_bytes == 0) return true;
+  if (unblocked_bytes_ < min_bytes) return false;
+  std::size_t undelivered = 0;
+  for (const Stripe& stripe : stripes_) {
+    if (stripe.channel() == nullptr) continue;
+    undelivered += stripe.connection->out().unsent() +
+                   static_cast<std::size_t>(UnacknowledgedBytes(stripe.channel()->fd()));
+  }
+  return undelivered <= unblocked_bytes_ / 4;
+}
+
 // A connection has one thread at a time, so several threads need several connections. They are
-// useful once the network has taken a whole burst as fast as one thread could send it. A single
+// useful once the network has carried a whole burst as fast as one thread could send it. A single
 // chunk on an idle link stays with its announcement.
 std::size_t PeerLink::UsefulThreads() {
   if (resources_.settings.threads == 1 || plane_ == Plane::kControl) return 1;
@@ -195,7 +209,7 @@ std::size_t PeerLink::UsefulThreads() {
     if (stripe.connection->is_blocked()) unblocked_bytes_ = 0;
     is_sending |= stripe.connection->has_chunk() || stripe.connection->is_transferring();
   }
-  is_faster_than_thread_ |= unblocked_bytes_ >= resources_.settings.striping.parallel_burst_bytes;
+  is_faster_than_thread_ = is_faster_than_thread_ || HasKeptUpWithThread();
   const bool is_single = !is_sending && sender_.backlog() <= kChunkBytes;
   return is_faster_than_thread_ && !is_single ? std::min(resources_.settings.threads, kMaxStripes)
                                               : 1;

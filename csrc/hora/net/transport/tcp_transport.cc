@@ -272,7 +272,7 @@ class TcpTransport::Loop final : public TcpTransport, public std::enable_shared_
     std::optional<SocketEvents> events;
     if (polls) events.emplace(data_epoll_);
     lock.lock();
-    links_.EndTransfer(transfer, bytes);
+    links_.EndTransfer(transfer);
     if (events) events->ReportTo(links_, /*mutes=*/false);
     return bytes;
   }
