@@ -169,12 +169,15 @@ class TcpTransportTest : public ::testing::TestWithParam<Setting> {
                 .control = GetParam().control,
                 .data = GetParam().data,
                 .refusal_timeout = milliseconds(50),
-                .striping = {.round_trip = {}, .parallel_burst_bytes = 0}};
+                .striping = {.round_trip = {}, .parallel_lead = 0}};
     if (GetParam().is_wide) options_.bind.push_back(*SocketAddress::Parse("127.0.0.2:0"));
   }
 
   // For tests that stop a transfer halfway. PausedTransferTest does that with further threads.
-  void KeepTransfersOnThePollingThread() { options_.striping.parallel_burst_bytes = 64 * kMiB; }
+  void KeepTransfersOnThePollingThread() {
+    options_.striping.parallel_burst_bytes = 64 * kMiB;
+    options_.striping.parallel_lead = 1;
+  }
 
   void Listen(int count) {
     for (int i = 0; i < count; ++i) {
@@ -567,8 +570,8 @@ TEST_P(TcpTransportTest, TransferSurvivesAnOutageOfItsConnections) {
   }
 }
 
-class QueuedBurstTest : public TcpTransportTest {};
-INSTANTIATE_TEST_SUITE_P(Settings, QueuedBurstTest,
+class FirstBurstTest : public TcpTransportTest {};
+INSTANTIATE_TEST_SUITE_P(Settings, FirstBurstTest,
                          ::testing::Values(Setting{.name = "Threads",
                                                    .control = SecurityMode::kTls,
                                                    .data = SecurityMode::kTls,
@@ -576,8 +579,8 @@ INSTANTIATE_TEST_SUITE_P(Settings, QueuedBurstTest,
                          NameOfSetting);
 
 // The socket takes the first chunk without blocking, as the queues of a slow link take a burst.
-TEST_P(QueuedBurstTest, OpensNoConnectionsForThreads) {
-  options_.striping.parallel_burst_bytes = 64 * kKiB;
+TEST_P(FirstBurstTest, OpensNoConnectionsIfItIsOnlyQueued) {
+  options_.striping = {.parallel_burst_bytes = 64 * kKiB, .parallel_lead = 1};
   options_.silence_warning = seconds(600);  // no repair replaces the stalled connection
   Start(3);
   Bytes sent = RandomBytes(2 * kMiB);
@@ -591,6 +594,23 @@ TEST_P(QueuedBurstTest, OpensNoConnectionsForThreads) {
   c.ExpectOk(c.Receive(0, kOtherTag));
   EXPECT_EQ(CountDescriptors() - before, 2);
   for (const auto& transport : transports_) transport->Close(/*timeout=*/{});
+}
+
+// A slow link also delivers a few chunks in time, while the thread waits for a core.
+TEST_P(FirstBurstTest, OpensNoConnectionsIfItIsShort) {
+  options_.striping = {.parallel_burst_bytes = 64 * kKiB};
+  Start(3);
+  Bytes sent = RandomBytes(4 * kChunkBytes);
+  Port a(Rank(0), 1), b(Rank(1), 1), c(Rank(2), 1);
+  a.ExpectOk(a.Send(1, kOtherTag, {}));
+  b.ExpectOk(b.Receive(0, kOtherTag));
+  const std::ptrdiff_t before = CountDescriptors();
+  const std::uint64_t receive = b.Receive(0, kTag);
+  a.ExpectOk(a.Send(1, kTag, Over(sent)));
+  EXPECT_TRUE(b.Await(receive).payload == sent);
+  a.ExpectOk(a.Send(2, kOtherTag, {}));
+  c.ExpectOk(c.Receive(0, kOtherTag));
+  EXPECT_EQ(CountDescriptors() - before, 2);
 }
 
 // CTest label: tsan-ci

@@ -23,7 +23,7 @@ inline std::vector<std::shared_ptr<TcpTransport>> LoopbackTransports(
                                                .control = SecurityMode::kTls,
                                                .data = data,
                                                .heartbeat = heartbeat,
-                                               .striping = {.parallel_burst_bytes = 0},
+                                               .striping = {.parallel_lead = 0},
                                                .omits_zeros = omits_zeros})
                              .value());
     transports.back()->UseThreads(threads);

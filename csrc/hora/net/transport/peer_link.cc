@@ -186,9 +186,7 @@ bool PeerLink::MayGainFromStripes() {
 
 // The queues of a slow network also take a burst without blocking, but they deliver little of it.
 bool PeerLink::HasKeptUpWithThread() const {
-  const std::size_t min_bytes = resources_.settings.striping.parallel_burst_bytes;
-  if (min_bytes == 0) return true;
-  if (unblocked_bytes_ < min_bytes) return false;
+  if (unblocked_bytes_ < resources_.settings.striping.parallel_burst_bytes) return false;
   std::size_t undelivered = 0;
   for (const Stripe& stripe : stripes_) {
     if (stripe.channel() == nullptr) continue;
@@ -198,21 +196,33 @@ bool PeerLink::HasKeptUpWithThread() const {
   return undelivered <= unblocked_bytes_ / 4;
 }
 
+// A slow network also keeps up now and then, when the thread has waited for a core. The network's
+// lead therefore grows with each burst that it carries in time, and shrinks with each full socket.
+void PeerLink::CompareWithThread(bool is_blocked) {
+  if (is_blocked) {
+    if (std::exchange(unblocked_bytes_, 0) > 0 && lead_ > 0) --lead_;
+  } else if (HasKeptUpWithThread()) {
+    unblocked_bytes_ = 0;
+    ++lead_;
+  }
+}
+
 // A connection has one thread at a time, so several threads need several connections. They are
-// useful once the network has carried a whole burst as fast as one thread could send it. A single
-// chunk on an idle link stays with its announcement.
+// useful once the network has proved faster than one thread. A single chunk on an idle link stays
+// with its announcement.
 std::size_t PeerLink::UsefulThreads() {
   if (resources_.settings.threads == 1 || plane_ == Plane::kControl) return 1;
+  bool is_blocked = false;
   bool is_sending = false;
   for (const Stripe& stripe : stripes_) {
     if (stripe.connection == nullptr) continue;
-    if (stripe.connection->is_blocked()) unblocked_bytes_ = 0;
+    is_blocked |= stripe.connection->is_blocked();
     is_sending |= stripe.connection->has_chunk() || stripe.connection->is_transferring();
   }
-  is_faster_than_thread_ = is_faster_than_thread_ || HasKeptUpWithThread();
+  if (!is_faster_than_thread()) CompareWithThread(is_blocked);
   const bool is_single = !is_sending && sender_.backlog() <= kChunkBytes;
-  return is_faster_than_thread_ && !is_single ? std::min(resources_.settings.threads, kMaxStripes)
-                                              : 1;
+  return is_faster_than_thread() && !is_single ? std::min(resources_.settings.threads, kMaxStripes)
+                                               : 1;
 }
 
 // Chunks rotate over one connection per interface or thread. The other stripes take over only in a

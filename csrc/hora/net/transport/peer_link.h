@@ -90,7 +90,7 @@ class PeerLink {
   // Replaces stalled channels and detours, and sends overdue acknowledgments. Call periodically.
   void CheckConnections();
   bool loses_large_packets() const;
-  bool is_faster_than_thread() const { return is_faster_than_thread_; }  // see UsefulThreads
+  bool is_faster_than_thread() const { return lead_ >= resources_.settings.striping.parallel_lead; }
   Duration round_trip() const { return round_trip_; }  // without queueing; zero if unknown
 
   void HandleEvents(std::uint16_t stripe, std::uint32_t epoll_events);
@@ -177,6 +177,7 @@ class PeerLink {
   void AssignChunks();
   bool MayGainFromStripes();
   bool HasKeptUpWithThread() const;
+  void CompareWithThread(bool is_blocked);
   std::size_t UsefulThreads();
   void AssignToStripes(bool is_primary_idle);
   void LimitChunksByRate(std::span<Stripe> carriers);
@@ -203,8 +204,8 @@ class PeerLink {
   std::vector<bool> is_queued_;  // by stripe
   std::size_t next_stripe_ = 1;  // the first that this end has not tried to dial
   std::size_t burst_bytes_ = 0;  // assigned since the backlog was last empty
-  std::size_t unblocked_bytes_ = 0;  // those of them since a socket was last full
-  bool is_faster_than_thread_ = false;
+  std::size_t unblocked_bytes_ = 0;  // those of them since lead_ was last updated
+  int lead_ = 0;                     // see CompareWithThread
   std::size_t assigned_chunks_ = 0;
   Duration round_trip_{};
   int unprobed_chunks_ = 0;  // shared chunks since the last probe

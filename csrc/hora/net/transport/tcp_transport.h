@@ -23,9 +23,11 @@ namespace hora {
 struct StripingThresholds {
   // From this round trip, a long burst needs the windows of several connections.
   Duration round_trip = std::chrono::milliseconds(5);
-  // Further threads and their connections are used once the network has taken a burst of this size
-  // from one thread without a pause. The buffer of a socket holds less.
+  // The size of the bursts that show whether the network is faster than one thread.
   std::size_t parallel_burst_bytes = 1u << 20;
+  // Further threads and their connections are used once the bursts that the network has carried
+  // as fast as one thread could send them outnumber those that filled the socket by this much.
+  int parallel_lead = 4;
 };
 
 struct TcpTransportOptions {
