@@ -207,10 +207,10 @@ def idle(tables: Tables) -> str:
 
 
 def freed_memory(tables: Tables) -> str:
-    """Returns the time of a step with glibc's defaults, and if glibc keeps freed memory."""
+    """Returns a step's page faults and time with glibc's defaults, and with freed memory kept."""
     lines = [
-        [library, *cells_of(row, (RETURNED, KEPT)), difference_cell(row, KEPT, RETURNED)]
-        for library, row in tables.get("freed-memory", {}).items()
+        [case, *cells_of(row, (RETURNED, KEPT)), difference_cell(row, KEPT, RETURNED)]
+        for case, row in tables.get("freed-memory", {}).items()
     ]
     return table(["Transformer, 10 Gbit/s", "Default", "With the variables", "Effect"], lines)
 

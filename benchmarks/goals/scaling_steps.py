@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import os
+import resource
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -52,6 +53,7 @@ class Sample:
     cpu_s: float  # of all threads
     thread_cpu_s: float  # of the script's thread, which on GPUs would launch the kernels
     sent_bytes: int
+    page_faults: int
 
 
 class _SleepingLayer(torch.autograd.Function):
@@ -241,9 +243,14 @@ def reset() -> None:
         restore()
 
 
+def _page_faults() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+
+
 def run_at(start: float) -> Sample:
     """Runs a step at ``start`` on the shared clock."""
     sent = sent_bytes()["eth0"]
+    faults = _page_faults()
     time.sleep(max(0, start - time.monotonic()))
     start = time.monotonic()
     cpu_s = time.process_time()
@@ -252,7 +259,8 @@ def run_at(start: float) -> Sample:
     end = time.monotonic()
     thread_cpu_s = time.thread_time() - thread_cpu_s
     cpu_s = time.process_time() - cpu_s
-    return Sample(start, end, cpu_s, thread_cpu_s, sent_bytes()["eth0"] - sent)
+    faults = _page_faults() - faults
+    return Sample(start, end, cpu_s, thread_cpu_s, sent_bytes()["eth0"] - sent, faults)
 
 
 def checksum() -> float:

@@ -32,7 +32,7 @@ QUICK_GRADIENT_COUNTS = (4, 40)
 GRADIENT_SCHEDULE = Schedule(turns=30, warmup_steps=5, pause_s=0.005)
 SMALL_MODEL_STEPS = 5  # per turn; a single one is too short to be precise
 TRANSFER_SCHEDULE = Schedule(turns=80, warmup_steps=3, pause_s=0.005)
-FREED_MEMORY_SCHEDULE = Schedule(turns=25, warmup_steps=3)
+FREED_MEMORY_SCHEDULE = Schedule(turns=60, warmup_steps=3)
 # The largest added time of a transfer, as a multiple of that of DDP on Gloo.
 TRANSFER_LIMITS = {WITHOUT_TLS: 0.75, "hora": 1.4}
 
@@ -135,7 +135,10 @@ def effect_of_freed_memory(bench: Bench) -> None:
             job = stack.enter_context(start(library, keeps_freed_memory=memory == KEPT))
             job.call(scaling_steps.prepare_real, workload)
             started[f"{library}, {memory}"] = job
-        seconds = time_steps(bench, started, FREED_MEMORY_SCHEDULE).seconds
+        steps = time_steps(bench, started, FREED_MEMORY_SCHEDULE)
     for library in libraries:
-        samples = {memory: seconds[f"{library}, {memory}"] for memory in (KEPT, RETURNED)}
-        bench.record("freed-memory", library, Figures(samples, [(KEPT, RETURNED)]))
+        names = {memory: f"{library}, {memory}" for memory in (KEPT, RETURNED)}
+        seconds = {memory: steps.seconds[name] for memory, name in names.items()}
+        faults = {memory: steps.page_faults[name] for memory, name in names.items()}
+        bench.record("freed-memory", f"{library}, page faults", Figures(faults, []), unit="")
+        bench.record("freed-memory", f"{library}, time", Figures(seconds, [(KEPT, RETURNED)]))

@@ -12,7 +12,7 @@ import statistics
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 
 from benchmarks.cluster import many_cores
 from benchmarks.cluster.network import Network
@@ -83,12 +83,13 @@ class Schedule:
 
 @dataclass(frozen=True)
 class Steps:
-    """The timed steps. CPU time and bytes are means over the ranks."""
+    """The timed steps. CPU time, bytes and page faults are means over the ranks."""
 
     seconds: Samples  # from the start of the first rank until all ranks have finished
     cpu_s: Samples
     thread_cpu_s: Samples
     megabytes: Samples
+    page_faults: Samples
 
 
 @contextmanager
@@ -186,7 +187,7 @@ def time_steps(
         schedule = Schedule(MIN_TURNS, warmup_steps=0)
     for name, _ in itertools.product(started, range(schedule.warmup_steps)):
         run(name)
-    steps = Steps(*({name: [] for name in started} for _ in range(4)))
+    steps = Steps(*({name: [] for name in started} for _ in fields(Steps)))
     generator = random.Random(0)
     slots = [name for name in started for _ in range(schedule.repetitions.get(name, 1))]
     for _ in range(bench.turns or schedule.turns):
@@ -202,6 +203,7 @@ def time_steps(
             steps.cpu_s[name].append(statistics.fmean(x.cpu_s for x in ranks))
             steps.thread_cpu_s[name].append(statistics.fmean(x.thread_cpu_s for x in ranks))
             steps.megabytes[name].append(statistics.fmean(x.sent_bytes for x in ranks) / 1e6)
+            steps.page_faults[name].append(statistics.fmean(x.page_faults for x in ranks))
     for name, job in started.items():
         if NO_COMMUNICATION not in name and len(set(job.call(scaling_steps.checksum))) > 1:
             raise JobError(f"the ranks of {name} have different parameters")

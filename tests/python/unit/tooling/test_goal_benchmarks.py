@@ -60,7 +60,7 @@ def step_seconds(monkeypatch):
 
     def time_steps(_, started, schedule):
         samples = {name: [seconds.get(name, 1.0)] * schedule.turns for name in started}
-        return step_timing.Steps(samples, samples, samples, samples)
+        return step_timing.Steps(samples, samples, samples, samples, samples)
 
     for module in (scaling_goals, step_cost_goals):
         monkeypatch.setattr(module, "time_steps", time_steps)
@@ -232,8 +232,10 @@ def test_page_shows_the_hosts_with_many_cores():
 def test_effect_of_freed_memory_compares_each_library_with_itself(step_seconds):
     step_seconds |= {"hora, returned": 1.25, "DDP on Gloo, kept": 0.5}
     assert report.freed_memory(Bench().measure(GOALS["T15"]).tables).splitlines()[2:] == [
-        "| hora | 1,250 ms | 1,000 ms | 20.0 ± 0.0% shorter |",
-        "| DDP on Gloo | 1,000 ms | 500 ms | 50.0 ± 0.0% shorter |",
+        "| hora, page faults | 1.25 | 1 | – |",
+        "| hora, time | 1,250 ms | 1,000 ms | 20.0 ± 0.0% shorter |",
+        "| DDP on Gloo, page faults | 1 | 0.5 | – |",
+        "| DDP on Gloo, time | 1,000 ms | 500 ms | 50.0 ± 0.0% shorter |",
     ]
     calls = step_cost_goals.start_job.call_args_list
     assert [call.kwargs["keeps_freed_memory"] for call in calls] == [True, False] * 2
@@ -402,7 +404,7 @@ def counting_job(name, order):
         if function is not scaling_steps.run_at:
             return [0.0]
         order.append(name)
-        return [scaling_steps.Sample(0, end, 0, end, 0) for end in (0, order.count(name))]
+        return [scaling_steps.Sample(0, end, 0, end, 0, 0) for end in (0, order.count(name))]
 
     return mock.Mock(call=call)
 
