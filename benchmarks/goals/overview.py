@@ -26,12 +26,16 @@ class Case:
 
 
 CASES = (
-    Case("Simulated step\n8 cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, step"),
     Case("Allreduce of 24 MB\n8 cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, blocking"),
-    Case("Allreduce of 24 MB\n1 core, 25 Gbit/s", "many-cores-time", "2 hosts, 1 core, blocking"),
+    Case("Simulated step\n8 cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, step"),
+    Case(
+        "Simulated ResNet-50 step\n3 ranks per host, 500 Mbit/s",
+        "step-time",
+        "Simulated ResNet-50, 2 hosts of 3 ranks",
+    ),
     Case("Allreduce of 12 KB\n1 core, unlimited link", "two-hosts", "12 KB, unlimited link, TLS"),
-    Case("ResNet-18 step\n1 core, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s"),
     Case("ResNet-18 step\n1 core, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s"),
+    Case("Allreduce of 25 MB\n1 core, unlimited link", "two-hosts", "25 MB, unlimited link, TLS"),
 )
 
 
