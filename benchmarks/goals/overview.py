@@ -26,8 +26,14 @@ class Case:
 
 
 CASES = (
-    Case("Allreduce of 24 MB\n8 cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, blocking"),
-    Case("Simulated step\n8 cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, step"),
+    Case(
+        "Allreduce of 24 MB\n8 emulated cores, 25 Gbit/s",
+        "many-cores-time",
+        "2 hosts, 8 cores, blocking",
+    ),
+    Case(
+        "Simulated step\n8 emulated cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, step"
+    ),
     Case(
         "Simulated ResNet-50 step\n3 ranks per host, 500 Mbit/s",
         "step-time",
