@@ -56,9 +56,8 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
       has_read = false;
       links.HandleEvents({.peer = 1}, EPOLLIN);
       while (const auto transfer = links.BeginTransfer()) {
-        const std::size_t moved = transfer->connection->Transfer();
-        links.EndTransfer(*transfer, moved);
-        has_read |= moved > 0;
+        has_read |= transfer->connection->Transfer() > 0;
+        links.EndTransfer(*transfer);
       }
     }
   };
