@@ -211,8 +211,10 @@ def test_job_returns_to_its_card_after_an_outage(variables, card):
         assert re.search(rf"cannot reach rank \d at 10\.77\.{card[-1]}\.\d, and uses", logs(ranks))
         for host in network.names:
             run_on(network, host, "nft", "flush ruleset")
+        # A thread's new connection can use the card before the detours end.
+        report = rf"reaches rank \d at 10\.77\.{card[-1]}\.\d again"
         wait_until(lambda: bytes_of_allreduces(ranks)[card] > MIB, "data on the card")
-        assert re.search(rf"reaches rank \d at 10\.77\.{card[-1]}\.\d again", logs(ranks))
+        wait_until(lambda: re.search(report, logs(ranks)), "the report of the return")
 
 
 @pytest.mark.parametrize(
