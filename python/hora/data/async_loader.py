@@ -20,11 +20,11 @@ class BaseDataLoader:
     """Base class of a data loader. A subclass defines ``__len__`` and ``_iterate``."""
 
     def __len__(self) -> int:
-        """Returns the number of batches in one pass."""
+        """Returns the number of batches in one iteration."""
         raise NotImplementedError(f"{type(self).__name__} does not define __len__")
 
     def _iterate(self) -> Iterator[Any]:
-        """Yields the batches of one pass."""
+        """Yields the batches of one iteration."""
         raise NotImplementedError(f"{type(self).__name__} does not define _iterate")
 
     def _process_batch(self, batch: Any) -> Any:
@@ -43,9 +43,9 @@ class AsyncDataLoaderMixin:
             def __len__(self): ...
             def _iterate(self): ...  # yields batches
 
-    Each pass has its own thread. The thread stops when the pass ends or is abandoned, when a new
-    pass starts, or on ``close_async_loader``. An exception in ``_iterate`` is raised to the
-    consumer after the batches that preceded it.
+    Each iteration over the loader has its own thread. The thread stops when the iteration ends or
+    is abandoned, when a new one starts, or on ``close_async_loader``. An exception in ``_iterate``
+    is raised to the consumer after the batches that preceded it.
 
     Args:
         async_loader_queue_size: Maximum number of prefetched batches. 0 disables the thread.

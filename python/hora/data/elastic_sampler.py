@@ -26,7 +26,7 @@ class ElasticSampler(DistributedSampler):
         super().__init__(dataset, *size_and_rank(), shuffle=shuffle, seed=seed, **options)
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts ``epoch`` from its first sample, unless the next pass resumes that epoch."""
+        """Starts ``epoch`` from its first sample, unless the next iteration resumes that epoch."""
         self._pending_epoch = epoch
         if epoch == self.epoch and self._is_resuming:
             self.reset()

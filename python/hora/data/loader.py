@@ -22,13 +22,14 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class DistributedDataLoader(DataLoader[T_co]):
-    """A ``DataLoader`` over this rank's shard of a dataset. Each pass is a new epoch.
+    """A ``DataLoader`` over this rank's shard of a dataset. Each iteration over it is an epoch.
 
-    The epoch advances when a pass reaches its second batch or its end, so ``next(iter(loader))`` on
-    one rank leaves all ranks in the same epoch. If one rank alone reads further, call ``set_epoch``
-    on all ranks before the next pass. ``loader.sampler.set_epoch`` has the same effect. hora warns
-    if ranks that train together are in different epochs, which it checks in passes 1, 2, 4, 8, ...
-    A loop that takes each batch with ``next(iter(loader))`` gets the same one, and a warning.
+    The epoch advances when an iteration reaches its second batch or its end, so
+    ``next(iter(loader))`` on one rank leaves all ranks in the same epoch. If one rank alone reads
+    further, call ``set_epoch`` on all ranks before the next iteration. ``loader.sampler.set_epoch``
+    has the same effect. hora warns if ranks that train together are in different epochs, which it
+    checks in iterations 1, 2, 4, 8 and so on. A loop that takes each batch with
+    ``next(iter(loader))`` gets the same one, and a warning.
 
     The order depends only on ``seed`` and the epoch, not on ``generator=`` or the global seed.
     Two loaders with one seed have the same order, and a new loader starts again at epoch 0. For the
@@ -40,16 +41,17 @@ class DistributedDataLoader(DataLoader[T_co]):
 
     ``state_dict`` records the batches yielded so far in the epoch, also after a ``break``. A loader
     that loads this state resumes there, even with a different number of ranks or batch size.
-    Without ``load_state_dict``, the pass after a ``break`` starts the next epoch.
+    Without ``load_state_dict``, the iteration after a ``break`` starts the next epoch.
 
-    A pass that has yielded its last batch ends when the script releases the iterator, as at the end
-    of a loop over ``zip()``. A state from after that resumes in the next epoch. A state from before
-    that, or from the handler of an exception, belongs to the last step, and resumes with an empty
-    pass. Both warn, because the loader cannot tell whether the script has counted the epoch.
-    ``set_epoch`` after ``load_state_dict`` has precedence, and prevents these warnings.
+    An iteration that has yielded its last batch ends when the script releases the iterator, as at
+    the end of a loop over ``zip()``. A state from after that resumes in the next epoch. A state
+    from before that, or from the handler of an exception, belongs to the last step, and resumes
+    with an empty iteration. Both warn, because the loader cannot tell whether the script has
+    counted the epoch. ``set_epoch`` after ``load_state_dict`` has precedence, and prevents these
+    warnings.
 
     Args:
-        dataset: A map-style dataset, the same on all ranks. The first pass warns if it finds a
+        dataset: A map-style dataset, the same on all ranks. The first iteration warns if it finds a
             difference; see ``DistributedSampler``.
         batch_size: Samples per batch on each rank. A global batch is ``hvd.size()`` times as large.
         shuffle: Use a different order in each epoch. The order is the same on all ranks.
@@ -262,7 +264,7 @@ class DistributedDataLoader(DataLoader[T_co]):
         return True
 
     def set_epoch(self, epoch: int) -> None:
-        """Sets the epoch of the next pass, for example on resuming. Each later pass adds one."""
+        """Sets the epoch of the next iteration, for example on resuming. Each later one adds 1."""
         self._has_empty_iterator = False
         self._order._has_set_epoch = True
         self._set_next_epoch(epoch)
@@ -280,7 +282,7 @@ class DistributedDataLoader(DataLoader[T_co]):
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Makes the next pass resume the epoch in which ``state`` was saved.
+        """Makes the next iteration resume the epoch in which ``state`` was saved.
 
         The remaining samples are distributed over the current ranks, even if their number changed.
         """

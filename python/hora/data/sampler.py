@@ -28,16 +28,16 @@ class DistributedSampler(Sampler[int]):
     for the others. See ``drop_last`` and ``even`` for the alternatives.
 
     An epoch can be interrupted and resumed with a different number of ranks: call ``record`` after
-    each step and save ``state_dict``. The pass after ``load_state_dict`` yields the remainder.
+    each step and save ``state_dict``. The iteration after ``load_state_dict`` yields the remainder.
     torchdata's ``StatefulDataLoader`` saves the position without ``record``.
 
     ``weights`` and ``stratify`` help with imbalanced classes. They change the samples of an epoch
     and their order, but not the sharding.
 
     Args:
-        dataset: Any object with a length, the same on all ranks. The first pass warns if it finds a
-            difference, as after an unseeded split. It compares the length, and samples of each
-            ``Subset``, ``TensorDataset``, Hugging Face dataset and list of files, unless
+        dataset: Any object with a length, the same on all ranks. The first iteration warns if it
+            finds a difference, as after an unseeded split. It compares the length, and samples of
+            each ``Subset``, ``TensorDataset``, Hugging Face dataset and list of files, unless
             ``num_replicas`` differs from ``hvd.size()``.
         num_replicas: Number of ranks. Defaults to ``hvd.size()``.
         rank: This sampler's rank. Defaults to ``hvd.rank()``. If ``rank`` and ``num_replicas`` are
@@ -221,7 +221,7 @@ class DistributedSampler(Sampler[int]):
         return indices.tolist()
 
     def set_epoch(self, epoch: int) -> None:
-        """Selects the order of the next pass. Pass the same ``epoch`` on all ranks.
+        """Selects the order of the next iteration. Pass the same ``epoch`` on all ranks.
 
         The epoch of a loaded state resumes where it stopped; other epochs start from the beginning.
         """

@@ -69,7 +69,8 @@ def wrap_loader(
     - The parts differ in size, and the script may use a batch other than the latest one. That is
       the case with a prefetcher, ``list(loader)`` and ``itertools.cycle``. If only copies of the
       batches are kept, as on a GPU, hora misses a ``cycle`` and an endless prefetcher that is
-      deeper than four batches.
+      deeper than four batches. Skipping up to four batches at the start looks like a prefetcher,
+      and also causes the warning.
 
     Args:
         loader: A ``DataLoader`` over a map-style dataset, with any sampler or batch sampler. With

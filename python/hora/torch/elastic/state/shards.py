@@ -65,7 +65,7 @@ class Shards:
         self._given: list[TensorWeakRef] = []  # the gradients of the last step
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts ``epoch`` at its first step, unless the next pass resumes that epoch."""
+        """Starts ``epoch`` at its first step, unless the next iteration resumes that epoch."""
         if epoch != self._sampler.epoch or not self._sampler._is_resuming:
             self._sampler.set_epoch(epoch)
             self._sampler._set_resumable(False)
