@@ -322,12 +322,12 @@ def test_user_defined_compressor_is_applied(engine, hvd, model):
         def decompress(tensor, ctx):
             return tensor.reshape(ctx) * 2
 
-    optimizer = wrapped(hvd, model, compression=Halves)
+    optimizer = wrapped(hvd, model, compression=Halves, op=hvd.Sum)
     small_loss(model).backward()
     optimizer.synchronize()
     assert all(call.input.dim() == 1 for call in engine.calls)
     for actual, local in zip(gradients(model), local_gradients(), strict=True):
-        assert torch.equal(actual, local)
+        assert torch.equal(actual, local * hvd.size())
 
 
 @pytest.mark.once

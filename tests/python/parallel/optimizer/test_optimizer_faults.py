@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from functools import partial
+from statistics import fmean
 
 import pytest
 import torch
@@ -160,6 +161,13 @@ ALGORITHMS = {
 }
 
 
+def pairwise_mean(values):
+    """Returns Adasum's result for parallel gradients: each level of its tree averages pairs."""
+    while len(values) > 1:
+        values = [fmean(values[start : start + 2]) for start in range(0, len(values), 2)]
+    return values[0]
+
+
 @pytest.mark.parametrize("was_frozen", [False, True])
 @pytest.mark.parametrize("name", [name for name in ALGORITHMS if name != "TopK"])
 def test_every_algorithm_tracks_a_replaced_parameter(hvd, name, was_frozen):
@@ -173,7 +181,8 @@ def test_every_algorithm_tracks_a_replaced_parameter(hvd, name, was_frozen):
         first.grad = kept.grad = None
         ((first.sum() + kept.sum()) * (hvd.rank() + 1.0)).backward()
         optimizer.step()
-    mean = (hvd.size() + 1) / 2
+    combine = pairwise_mean if name == "Adasum" else fmean
+    mean = combine([rank + 1.0 for rank in range(hvd.size())])
     torch.testing.assert_close(new.detach(), torch.full((5, 4), -2 * mean))
     torch.testing.assert_close(kept.detach(), torch.full((4, 4), -3 * mean))
     pickle.loads(pickle.dumps(optimizer))
