@@ -934,6 +934,9 @@ TEST_P(TcpTransportTest, CopyForRepairsStaysSmallInAOneWayStream) {
       const std::uint64_t receive = b.Receive(0, kTag, Over(got));
       a.ExpectOk(a.Send(1, kTag, Over(sent)));
       b.ExpectOk(receive);
+      // Send only writes. While the transport's thread waits for a core, no other thread would read
+      // the acknowledgments, and the copy would grow to kEagerCredit.
+      Rank(0).Progress();
     }
     EXPECT_LT(allocated(), before + 16 * kMiB) << size;
   }
