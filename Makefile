@@ -300,19 +300,18 @@ soak: $(INSTALL) ## Run chaos with every fault type, such as failing system call
 
 ##@ Benchmarks
 
-bench: $(INSTALL) install-newest-torch ## Measure and publish every table on the newest PyTorch (an hour); GOALS="C1 H3" selects some
+bench: $(INSTALL) install-newest-torch ## Measure and publish every table on the newest PyTorch (an hour); GOALS="N5 H3" selects some
 	PATH=$(CURDIR)/build/torch/newest/bin:$$PATH \
 	  python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
 
 bench-codecs: $(INSTALL) ## Measure codecs between two hosts on a slow network link (needs root)
 	$(BIN)/python -m benchmarks.goals B2 S1 S2
 
-bench-algorithms: $(INSTALL) ## Measure the algorithm and codec goals; ROWS="A4 S2" selects some (needs root)
+bench-algorithms: $(INSTALL) ## Measure the algorithm and codec goals; ROWS="A2 S2" selects some (needs root)
 	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
 	cmake --build build/release --target codec_bench
 	$(BIN)/python -m benchmarks.goals $(or $(ROWS),algorithms)
 
-bench-ways: bench-curves ## Run bench-curves (an earlier name)
 bench-curves: $(INSTALL) ## Plot accuracy against traffic for each algorithm and codec, in docs/ (needs root)
 	$(BIN)/python -m pip install --quiet matplotlib
 	$(BIN)/python -m benchmarks.algorithms.learning_curves

@@ -19,10 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.cluster.network import sent_bytes
 from benchmarks.goals.process_groups import process_group
-from benchmarks.goals.results import KIB, MIB
 from benchmarks.goals.worker import Call
 
-PARAMETERS = 2_100_000
 STEP_S = 0.05
 # The arguments of DistributedOptimizer for each variant of a step.
 CODECS: dict[str, dict[str, Any]] = {
@@ -32,26 +30,19 @@ CODECS: dict[str, dict[str, Any]] = {
     "Int4": {"compression": hvd.Int4()},
     "OneBit": {"compression": hvd.OneBit()},
     "TopK": {"compression": hvd.TopK(share=0.01)},
-    "auto": {"compression": "auto"},
     "PowerSGD": {"algorithm": hvd.PowerSGD(rank=2)},
 }
 STEP_VARIANTS = (*CODECS, "DDP", "DDP fp16")
 
 
-def seconds_of(call: Call) -> float:
-    start = time.perf_counter()
-    call()
-    return time.perf_counter() - start
-
-
-def bytes_sent_by(call: Call, *interfaces: str) -> int:
-    """Returns the bytes that this host sends on ``interfaces`` while all ranks make a call."""
+def bytes_sent_by(call: Call) -> int:
+    """Returns the bytes that this host sends while all ranks make a call."""
     hvd.barrier()
     before = sent_bytes()
     hvd.barrier()  # no rank sends before all have read the counters
     call()
     hvd.barrier()
-    return sum(sent_bytes()[name] - before[name] for name in interfaces)
+    return sent_bytes()["eth0"] - before["eth0"]
 
 
 def training_step(variant: str) -> Call:
@@ -79,7 +70,7 @@ def training_step(variant: str) -> Call:
 def training_step_megabytes(variant: str) -> float:
     """Returns the megabytes that this host sends in a step, after a warmup."""
     step = training_step(variant)
-    return statistics.median([bytes_sent_by(step, "eth0") for _ in range(6)][3:]) / 1e6
+    return statistics.median([bytes_sent_by(step) for _ in range(6)][3:]) / 1e6
 
 
 def compressed_allreduce(codec: str, nbytes: int) -> Call:
@@ -114,57 +105,3 @@ def straggler_steps(staleness: float, probability: float, factor: int, seconds: 
         steps += 1
     optimizer.flush()
     return steps
-
-
-def server_step(servers: int, tensor_bytes: int) -> Call:
-    """Returns a step that pushes 128 gradients to the servers and pulls the parameters."""
-    return optimizer_of(hvd.ParameterServer(servers), *[tensor_bytes // 4] * 128).step
-
-
-def local_sgd_wait(overlap: int, rounds: int) -> float:
-    """Returns the seconds that a synchronization of LocalSGD adds to the steps."""
-    every = 32
-    optimizer = optimizer_of(hvd.LocalSGD(every, overlap=overlap), PARAMETERS)
-    times = []
-    for _ in range(every * rounds + overlap):
-        time.sleep(STEP_S)
-        times.append(seconds_of(optimizer.step))
-    starts = times[every - 1 :: every]
-    ends = times[every + overlap - 1 :: every]
-    waits = starts + (ends if overlap else [])
-    return (sum(waits) - len(waits) * statistics.median(times)) / rounds
-
-
-def concurrent_allreduces(rounds: int) -> dict[str, float]:
-    """Times a 64 MiB allreduce "alone", "both" with a 4 KiB allreduce, and that "small" one."""
-    large = torch.ones(64 * MIB // 4)
-    small = torch.ones(4 * KIB // 4)
-    times: dict[str, list[float]] = {"alone": [], "both": [], "small": []}
-
-    def both() -> None:
-        handle = hvd.allreduce_async_(large, name="large")
-        time.sleep(0.1)  # lets the large allreduce start
-        times["small"].append(seconds_of(lambda: hvd.allreduce_(small, name="small")))
-        hvd.synchronize(handle)
-
-    for _ in range(1 + rounds):
-        for name, call in (("alone", lambda: hvd.allreduce_(large, name="large")), ("both", both)):
-            hvd.barrier()
-            times[name].append(seconds_of(call))
-    return {name: statistics.median(samples[1:]) for name, samples in times.items()}
-
-
-def step_megabytes(is_gossip: bool) -> float:
-    """Returns the megabytes that this host's ranks send in a step of gossip or allreduce."""
-    optimizer = optimizer_of(hvd.Gossip("one-peer exp2") if is_gossip else None, PARAMETERS)
-    return max([bytes_sent_by(optimizer.step, "eth0", "lo") for _ in range(6)][2:]) / 1e6
-
-
-def gossip_step_seconds(pause_s: float) -> float:
-    """Returns the time of a step in which each rank sends to the next, and the last one pauses."""
-    optimizer = optimizer_of(hvd.Gossip("one-peer exp2"), PARAMETERS)
-    for _ in range(4):  # completes two cycles of the topology
-        optimizer.step()
-    hvd.barrier()
-    time.sleep(pause_s if hvd.rank() == hvd.size() - 1 else 0)
-    return seconds_of(optimizer.step)

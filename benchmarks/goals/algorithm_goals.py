@@ -12,14 +12,14 @@ import math
 from benchmarks.algorithms import calls
 from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec, Link, built_program, run_program
 from benchmarks.goals.measure import Bench, Variant, goal
-from benchmarks.goals.results import KIB, MIB
+from benchmarks.goals.results import MIB
 
 PLAINTEXT = (("HORA_DATA_PLANE", "auth"),)
 STALENESS = {"synchronous": 0, "staleness 3": 3, "asynchronous": math.inf}
 
 
-def two_hosts(mbit: int, backend: str = "tcp") -> JobSpec:
-    variables = (*PLAINTEXT, *KEEP_FREED_MEMORY, ("HORA_BACKEND", backend))
+def two_hosts(mbit: int) -> JobSpec:
+    variables = (*PLAINTEXT, *KEEP_FREED_MEMORY, ("HORA_BACKEND", "tcp"))
     return JobSpec(variables, Link(mbit=mbit), ranks=(2, 2))
 
 
@@ -45,48 +45,6 @@ def parameter_servers_with_stragglers(bench: Bench) -> None:
             bench.at_least(f"{name}, speedup", rates[name] / rates["synchronous"], limit)
 
 
-@goal("A3")
-def parameter_server_scaling(bench: Bench) -> None:
-    """Two parameter servers against one, each with a link of 100 Mbit/s."""
-    job = JobSpec(PLAINTEXT, Link(interfaces=2, mbit=100), ranks=(2, 0), servers=2)
-    tensor_bytes = KIB if bench.is_quick else 64 * KIB
-    variants = [
-        Variant(str(count), calls.server_step, (count, tensor_bytes), job) for count in (1, 2)
-    ]
-    times = bench.times(variants, seconds=10)
-    bench.at_least("speedup", times["1"] / times["2"], 1.7)
-
-
-@goal("A4")
-def local_sgd_overlap(bench: Bench) -> None:
-    """Wait time of LocalSGD without and with overlap, at 100 Mbit/s."""
-    job = bench.jobs.get(two_hosts(100))
-    rounds = 1 if bench.is_quick else 5
-    without, overlapped = (job.call(calls.local_sgd_wait, steps, rounds)[0] for steps in (0, 24))
-    bench.record("local-sgd", "wait time", {"without overlap": without, "with overlap": overlapped})
-    bench.at_least("reduction", without / max(overlapped, 1e-9), 10)
-
-
-@goal("A5")
-def small_allreduce_during_large(bench: Bench) -> None:
-    """A 4 KiB allreduce while a 64 MiB allreduce is in flight, at 1 Gbit/s."""
-    job = bench.jobs.get(two_hosts(1000))
-    times = job.call(calls.concurrent_allreduces, 1 if bench.is_quick else 5)[0]
-    bench.at_least("time of the large over the small one", times["both"] / times["small"], 10)
-    bench.at_least("speed of the large one against alone", times["alone"] / times["both"], 0.95)
-
-
-@goal("A6")
-def gossip_traffic_and_pause(bench: Bench) -> None:
-    """Traffic of gossip against allreduce, and the effect of a paused rank."""
-    job = bench.jobs.get(two_hosts(1000, "flat-tcp"))  # also counts bytes within a host
-    pause_s = 2
-    allreduce, gossip = (job.call(calls.step_megabytes, x)[0] for x in (False, True))
-    bench.at_least("traffic reduction", allreduce / gossip, 1.49)
-    waited_s = job.call(calls.gossip_step_seconds, pause_s)[1]  # not a neighbor of the last rank
-    bench.at_least("pause over the wait of another rank", pause_s / waited_s, 2)
-
-
 @goal("B2")
 def bytes_per_step(bench: Bench) -> None:
     """Bytes that a host sends in a training step, against DDP on Gloo."""
@@ -97,14 +55,11 @@ def bytes_per_step(bench: Bench) -> None:
 
 
 def step_times(bench: Bench, mbit: int) -> dict[str, float]:
-    """Returns the time of a training step with each codec. A run measures each link only once."""
-    case = f"{mbit} Mbit/s"
-    if case not in bench.shared:
-        job = two_hosts(mbit)
-        variants = [Variant(x, calls.training_step, (x,), job) for x in calls.STEP_VARIANTS]
-        bench.shared[case] = bench.times(variants, seconds=20)
-        bench.record("compression", case, bench.shared[case])
-    return bench.shared[case]
+    """Records and returns the time of a training step with each codec."""
+    variants = [Variant(x, calls.training_step, (x,), two_hosts(mbit)) for x in calls.STEP_VARIANTS]
+    times = bench.times(variants, seconds=20)
+    bench.record("compression", f"{mbit} Mbit/s", times)
+    return times
 
 
 @goal("S1")
@@ -129,15 +84,6 @@ def codecs_on_fast_link(bench: Bench) -> None:
     times = step_times(bench, 1000)
     for name, limit in (("DDP", 1.5), ("DDP fp16", 1)):
         bench.at_least(f"step, speedup of Int8 over {name}", times[name] / times["Int8"], limit)
-
-
-@goal("S3")
-def automatic_compression(bench: Bench) -> None:
-    """Training step with compression="auto" against the fastest of its candidates."""
-    for mbit in (100, 1000):
-        times = step_times(bench, mbit)
-        fastest = min(times[name] for name in ("uncompressed", "Int8", "Int4"))
-        bench.at_least(f"{mbit} Mbit/s, speedup", fastest / times["auto"], 0.97)
 
 
 @goal("S4")

@@ -6,7 +6,6 @@ A factory returns a call and a function that checks the result of its first run.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import time
 from collections.abc import Callable
@@ -21,7 +20,7 @@ from hora.torch.distributed import HoraProcessGroup
 from torch import nn
 
 from benchmarks.goals import collectives, worker
-from benchmarks.goals.results import KIB, format_size
+from benchmarks.goals.results import KIB
 from benchmarks.goals.worker import Call
 
 Prepared = tuple[Call, Call]
@@ -44,19 +43,12 @@ def _init() -> Prepared:
     return partial(dist.init_process_group, "gloo"), check
 
 
-def _collective(function: str, nbytes: int, count: int = 1, is_async: bool = False) -> Prepared:
+def _collective(function: str, nbytes: int) -> Prepared:
     op = collectives.DIST_FUNCTIONS[function]
-    buffers = [collectives.buffers(op, nbytes) for _ in range(count)]
-    calls = [collectives.dist_call(function, *each, None, is_async) for each in buffers]
-    for source, _ in buffers:
-        source.copy_(collectives.input_of(worker.rank, source.numel()))
-
-    def call() -> None:
-        for work in [each() for each in calls]:
-            if is_async:
-                work.wait()
-
-    return call, lambda: [collectives.check(op, *each) for each in buffers]
+    source, output = collectives.buffers(op, nbytes)
+    source.copy_(collectives.input_of(worker.rank, source.numel()))
+    call = collectives.dist_call(function, source, output, None)
+    return call, partial(collectives.check, op, source, output)
 
 
 def _ddp_step() -> Prepared:
@@ -89,47 +81,27 @@ def _array_collective(op: str) -> Prepared:
     )
 
 
-def _add_process_set() -> Prepared:
-    hora.init()
-    members = itertools.combinations(range(worker.size), worker.size - 1)  # each set must be new
-    return lambda: hora.add_process_set(list(next(members))), _no_check
-
-
 INIT = "`init_process_group`"
 NEW_GROUP = "`new_group`"
-ADD_PROCESS_SET = "`add_process_set`"
 DDP_STEP = "DDP's exchange of 3 MB of gradients"
-_SIZES = {
-    "all_reduce": (4, 128 * KIB),
-    "broadcast": (4, 128 * KIB),
-    "all_gather_single": (4, 128 * KIB),
-    "reduce_scatter_single": (4, 128 * KIB),
-    "all_to_all_single": (4, 128 * KIB),
-    "gather": (4,),
-    "scatter": (4,),
-}
-_COMPARED: dict[str, Callable[[], Prepared]] = {
-    INIT: _init,
-    NEW_GROUP: lambda: (dist.new_group, _no_check),
-    "`barrier`": lambda: (dist.barrier, _no_check),
-    **{
-        f"`{name.removesuffix('_single')}`, {format_size(size)}": partial(_collective, name, size)
-        for name, sizes in _SIZES.items()
-        for size in sizes
-    },
-    "20 broadcasts": partial(_collective, "broadcast", 4, 20),
-    "20 asynchronous allreduces": partial(_collective, "all_reduce", 4, 20, True),
-}
+_FUNCTIONS = (
+    *("all_reduce", "broadcast", "all_gather_single", "reduce_scatter_single"),
+    *("all_to_all_single", "gather", "scatter", "reduce"),
+)
 _ARRAYS = {
     f"`hora.{op}`": partial(_array_collective, op)
     for op in ("allreduce", "broadcast", "allgather", "reducescatter", "alltoall")
 }
-_FACTORIES = _COMPARED | _ARRAYS
-_FACTORIES["`reduce`, 4 B"] = partial(_collective, "reduce", 4)
-_FACTORIES[DDP_STEP] = _ddp_step
-_FACTORIES[ADD_PROCESS_SET] = _add_process_set
+_FACTORIES: dict[str, Callable[[], Prepared]] = {
+    INIT: _init,
+    NEW_GROUP: lambda: (dist.new_group, _no_check),
+    "`barrier`": lambda: (dist.barrier, _no_check),
+    **{f"`{x.removesuffix('_single')}`, 4 B": partial(_collective, x, 4) for x in _FUNCTIONS},
+    "`all_reduce`, 128 KiB": partial(_collective, "all_reduce", 128 * KIB),
+    DDP_STEP: _ddp_step,
+    **_ARRAYS,
+}
 
-COMPARED_CALLS = list(_COMPARED)
 ARRAY_CALLS = list(_ARRAYS)
 SMALLEST_CALLS = ["`barrier`", *(name for name in _FACTORIES if name.endswith(", 4 B"))]
 
@@ -158,14 +130,13 @@ def create_groups(count: int) -> None:
 
 
 def resources() -> dict[str, float]:
-    """Returns the descriptors, sockets, threads and resident memory of this process."""
+    """Returns the sockets, threads and resident memory of this process."""
     targets = []
     for descriptor in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):  # the listing's own descriptor is closed
             targets.append(os.readlink(descriptor))
     process = psutil.Process()
     return {
-        "descriptors": len(targets),
         "sockets": sum(target.startswith("socket:") for target in targets),
         "threads": process.num_threads(),
         "KB": process.memory_info().rss / 1e3,

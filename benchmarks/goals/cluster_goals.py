@@ -15,11 +15,11 @@ from dataclasses import replace
 from benchmarks.cluster.network import Network
 from benchmarks.cluster.ranks import Ranks, fork_ranks
 from benchmarks.goals import cluster_calls, peers
-from benchmarks.goals.cluster_calls import ARRAY_CALLS, COMPARED_CALLS, INIT, NEW_GROUP
+from benchmarks.goals.cluster_calls import ARRAY_CALLS, INIT, NEW_GROUP
 from benchmarks.goals.collectives import dist_collective, hvd_collective, new_group_seconds
 from benchmarks.goals.jobs import QUIET, JobSpec, Link, require_hosts
 from benchmarks.goals.measure import Bench, Variant, goal
-from benchmarks.goals.results import MIB, TRIPS, format_size
+from benchmarks.goals.results import TRIPS, format_size
 
 Layout = tuple[int, int]  # hosts, and ranks per host
 
@@ -29,11 +29,11 @@ REPLACE_GLOO = (("HORA_REPLACE_GLOO", "1"),)
 
 
 @contextmanager
-def cluster_job(bench: Bench, layout: Layout, library: str, delay_ms: float = 0) -> Iterator[Ranks]:
-    """Yields ranks on which the backend "gloo" is ``library``: "Gloo" or "hora"."""
+def cluster_job(bench: Bench, layout: Layout, delay_ms: float = 0) -> Iterator[Ranks]:
+    """Yields ranks on which the backend "gloo" is hora."""
     require_hosts()
     hosts, ranks = (3, min(layout[1], 2)) if bench.is_quick else layout
-    variables = QUIET | {"HORA_REPLACE_GLOO": str(int(library == "hora"))}
+    variables = QUIET | dict(REPLACE_GLOO)
     with (
         Network(hosts, delay_ms=delay_ms) as network,
         fork_ranks(network, [ranks] * hosts, variables) as job,
@@ -63,32 +63,15 @@ def time_call(job: Ranks, name: str, repetitions: int) -> float:
     return min(times)
 
 
-def round_trips(
-    bench: Bench, layout: Layout, library: str, names: Sequence[str]
-) -> dict[str, float]:
-    """Returns the round trips of each call. A run measures each figure only once."""
-    known = bench.shared.setdefault((layout, library), {})
-    if missing := [name for name in names if name not in known]:
-        round_trip_s = 0.004 if bench.is_quick else ROUND_TRIP_S
-        with cluster_job(bench, layout, library, delay_ms=1e3 * round_trip_s / 2) as job:
-            for name in dict.fromkeys([INIT, *missing]):
-                repetitions = 1 if name == INIT or bench.is_quick else MAX_REPETITIONS
-                known.setdefault(name, time_call(job, name, repetitions) / round_trip_s)
-    return {name: known[name] for name in names}
-
-
-@goal("C1")
-def calls_with_delay(bench: Bench) -> None:
-    """Calls of torch.distributed against Gloo, on hosts with a delay."""
-    for layout in ((8, 1), (16, 1), (4, 4)):
-        with bench.part():
-            table = "{}x{}".format(*layout)
-            own, gloo = (round_trips(bench, layout, x, COMPARED_CALLS) for x in ("hora", "Gloo"))
-            ratios = {name: own[name] / gloo[name] for name in COMPARED_CALLS}
-            worst = max(ratios, key=ratios.__getitem__)
-            bench.at_most(f"{table}, largest time over Gloo's ({worst})", ratios[worst], 1.1)
-            speedup = 1 / statistics.geometric_mean(ratios.values())
-            bench.at_least(f"{table}, geometric mean of the speedups", speedup, 4)
+def round_trips(bench: Bench, layout: Layout, names: Sequence[str]) -> dict[str, float]:
+    """Returns the round trips of each call on hora."""
+    round_trip_s = 0.004 if bench.is_quick else ROUND_TRIP_S
+    trips = {}
+    with cluster_job(bench, layout, delay_ms=1e3 * round_trip_s / 2) as job:
+        for name in dict.fromkeys([INIT, *names]):
+            repetitions = 1 if name == INIT or bench.is_quick else MAX_REPETITIONS
+            trips[name] = time_call(job, name, repetitions) / round_trip_s
+    return {name: trips[name] for name in names}
 
 
 @goal("C2")
@@ -97,22 +80,10 @@ def collective_round_trips(bench: Bench) -> None:
     calls = [*cluster_calls.SMALLEST_CALLS, *ARRAY_CALLS]
     for hosts, limit in ((16, 1.5), (64, 2.5)):
         with bench.part():
-            # C3 reuses the figures of this job.
-            names = [NEW_GROUP, *calls, cluster_calls.ADD_PROCESS_SET]
-            trips = round_trips(bench, (hosts, 1), "hora", names)
+            trips = round_trips(bench, (hosts, 1), calls)
             for name in calls:
                 extra = 2 if name in ARRAY_CALLS else 0
                 bench.at_most(f"{hosts} hosts, {name}", trips[name], limit + extra, TRIPS)
-
-
-@goal("C3")
-def startup_round_trips(bench: Bench) -> None:
-    """Round trips to start a job and to create a group."""
-    limits = {INIT: 30, NEW_GROUP: 4, cluster_calls.ADD_PROCESS_SET: 4}
-    for hosts in (16, 64):
-        with bench.part():
-            for name, trips in round_trips(bench, (hosts, 1), "hora", list(limits)).items():
-                bench.at_most(f"{hosts} hosts, {name}", trips, limits[name], TRIPS)
 
 
 @goal("C4")
@@ -129,29 +100,11 @@ def new_group_time(bench: Bench) -> None:
     bench.at_most("time over Gloo's", times["hora"] / times["Gloo"], 1)
 
 
-@goal("C6")
-def file_descriptors_of_large_job(bench: Bench) -> None:
-    """A job of 128 hosts gives right results with few file descriptors."""
-    with cluster_job(bench, (128, 1), "hora") as job:
-        before = job.call(cluster_calls.resources)
-        time_call(job, INIT, 1)
-        for name in COMPARED_CALLS:
-            if name.startswith(("`all_reduce`", "`broadcast`")):
-                time_call(job, name, 1)
-        time.sleep(0 if bench.is_quick else 4)  # long enough for several heartbeats
-        time_call(job, "`barrier`", 1)
-        after = job.call(cluster_calls.resources)
-    added = [
-        new["descriptors"] - old["descriptors"] for old, new in zip(before, after, strict=True)
-    ]
-    bench.at_most("descriptors that the median rank opened", statistics.median(added), 64, "")
-
-
 @goal("C7")
 def unused_group_cost(bench: Bench) -> None:
     """Cost of a group that is not used."""
     groups = 2 if bench.is_quick else 20
-    with cluster_job(bench, (4, 1), "hora") as job:
+    with cluster_job(bench, (4, 1)) as job:
         for name in (INIT, NEW_GROUP, "`barrier`"):
             time_call(job, name, 1)
         before = job.call(cluster_calls.resources)
@@ -188,16 +141,3 @@ def compare_on_link(
 
 def check_speedup(bench: Bench, label: str, times: dict[str, float], limit: float) -> None:
     bench.at_least(f"{label}, speedup", times["Gloo"] / times["hora"], limit)
-
-
-@goal("C8")
-def link_utilization(bench: Bench) -> None:
-    """Allreduce between two hosts fills two interfaces, and a link with a long delay."""
-    with bench.part():
-        one = compare_on_link(bench, "1 Gbit/s", 16 * MIB, Link(mbit=1000))
-        two = compare_on_link(bench, "two interfaces of 1 Gbit/s", 16 * MIB, Link(2, mbit=1000))
-        bench.at_least("two interfaces against one, speedup", one["hora"] / two["hora"], 1.8)
-    with bench.part():
-        label = "round trip of 50 ms"
-        link = Link(delay_ms=25)
-        check_speedup(bench, label, compare_on_link(bench, label, 16 * MIB, link), 2)

@@ -146,7 +146,6 @@ def dist_call(
     source: torch.Tensor,
     output: torch.Tensor,
     group: dist.ProcessGroup | None,
-    async_op: bool = False,
 ) -> Call:
     """Returns a call of ``function`` on the given buffers. The root is rank 0."""
     sources = list(source.chunk(worker.size))
@@ -154,19 +153,15 @@ def dist_call(
     total = dist.ReduceOp.SUM
     is_root = worker.rank == 0
     return {
-        "all_reduce": lambda: dist.all_reduce(source, total, group, async_op),
-        "broadcast": lambda: dist.broadcast(source, 0, group, async_op),
-        "all_gather": lambda: dist.all_gather(outputs, source, group, async_op),
-        "all_gather_single": lambda: dist.all_gather_single(output, source, group, async_op),
-        "reduce_scatter": lambda: dist.reduce_scatter(output, sources, total, group, async_op),
-        "reduce_scatter_single": lambda: dist.reduce_scatter_single(
-            output, source, total, group, async_op
-        ),
-        "all_to_all_single": lambda: dist.all_to_all_single(
-            output, source, None, None, group, async_op
-        ),
-        "reduce": lambda: dist.reduce(source, 0, total, group, async_op),
-        "gather": lambda: dist.gather(source, outputs if is_root else None, 0, group, async_op),
-        "scatter": lambda: dist.scatter(output, sources if is_root else None, 0, group, async_op),
-        "barrier": lambda: dist.barrier(group, async_op),
+        "all_reduce": lambda: dist.all_reduce(source, total, group),
+        "broadcast": lambda: dist.broadcast(source, 0, group),
+        "all_gather": lambda: dist.all_gather(outputs, source, group),
+        "all_gather_single": lambda: dist.all_gather_single(output, source, group),
+        "reduce_scatter": lambda: dist.reduce_scatter(output, sources, total, group),
+        "reduce_scatter_single": lambda: dist.reduce_scatter_single(output, source, total, group),
+        "all_to_all_single": lambda: dist.all_to_all_single(output, source, None, None, group),
+        "reduce": lambda: dist.reduce(source, 0, total, group),
+        "gather": lambda: dist.gather(source, outputs if is_root else None, 0, group),
+        "scatter": lambda: dist.scatter(output, sources if is_root else None, 0, group),
+        "barrier": lambda: dist.barrier(group),
     }[function]

@@ -1,9 +1,8 @@
 """Fine-tunes a pretrained model with Transformers' Trainer. The script does not mention hora.
 
-    fine_tune.py MODEL RESULT_FILE TASK STEPS [TARGET_LOSS]
+    fine_tune.py MODEL RESULT_FILE STEPS [TARGET_LOSS]
 
-With the TASK "classify", only the rows of the embedding that a batch uses have a nonzero gradient.
-With "fill-mask", the output layer shares the embedding, as in GPT-2, so all rows have one.
+Only the rows of the embedding that a batch uses have a nonzero gradient.
 
 Training ends after STEPS, or once the validation loss has reached TARGET_LOSS. Rank 0 writes the
 steps, the seconds and the loss at that point to RESULT_FILE.
@@ -55,23 +54,11 @@ def classification(model_name: str) -> tuple[Any, list[dict[str, Any]]]:
     return model, examples
 
 
-def masked_language_modeling(model_name: str) -> tuple[Any, list[dict[str, Any]]]:
-    """Returns a model and examples with masked tokens, which are the same in every run."""
-    tokenizer = transformers.AutoTokenizer.from_pretrained(model_name)
-    mask = transformers.DataCollatorForLanguageModeling(tokenizer)
-    columns = mask([tokenizer(line, **TOKENIZER_OPTIONS) for line, _ in labeled_sentences()])
-    examples = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
-    return transformers.AutoModelForMaskedLM.from_pretrained(model_name), examples
-
-
-TASKS = {"classify": classification, "fill-mask": masked_language_modeling}
-
-
-def main(model_name: str, result_file: str, task: str, steps: str, target: str = "0") -> None:
+def main(model_name: str, result_file: str, steps: str, target: str = "0") -> None:
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     transformers.set_seed(0)
-    model, examples = TASKS[task](model_name)
+    model, examples = classification(model_name)
     stop = StopAtLoss(float(target))
     with tempfile.TemporaryDirectory() as folder:
         arguments = transformers.TrainingArguments(

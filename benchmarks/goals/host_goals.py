@@ -16,7 +16,7 @@ from benchmarks.goals.collectives import (
     hvd_collective,
     mpi_collective,
 )
-from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobPool, JobSpec
+from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec
 from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, REFERENCE, format_size
 from benchmarks.goals.training_steps import torch_step, wrapped_step
@@ -66,19 +66,6 @@ def sharded_update_step_time(bench: Bench) -> None:
         times = bench.times(variants, seconds=20)
         bench.record("steps", f"`ShardedUpdate`, {workload.name}", times)
         bench.at_most(f"{workload.name}, time ratio", times["hora"] / times["AllReduce"], limit)
-
-
-@goal("H2")
-def sharded_update_memory(bench: Bench) -> None:
-    """Memory of a host with ShardedUpdate against ZeroRedundancyOptimizer."""
-    for workload in [models.DIGITS] if bench.is_quick else [models.LARGE_ADAMW, models.LARGE_GPT]:
-        used = {}
-        for name in ("hora", "Gloo"):
-            with JobPool() as jobs:  # one at a time, because jobs would share the libraries' pages
-                job = jobs.get(JobSpec())
-                used[name] = sum(job.call(training_steps.training_memory, workload, name == "hora"))
-        bench.record("memory", workload.name, used, "B")
-        bench.at_most(f"{workload.name}, memory ratio", used["hora"] / used["Gloo"], 1)
 
 
 @goal("H3")

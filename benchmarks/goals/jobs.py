@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import shlex
 import signal
 import socket
@@ -24,7 +23,6 @@ from benchmarks.cluster.ranks import TIMEOUT_S, JobError, Ranks, fork_ranks
 from benchmarks.goals import peers, worker
 from benchmarks.goals.results import ROOT
 
-SERVER_PORT = 29_750
 HOROVOD_CYCLE_MS = 1  # Horovod's default
 QUIET = {"HORA_LOG_LEVEL": "error"}  # every job on emulated hosts would describe its start
 # In a training step, all libraries have these variables. glibc would otherwise return the step's
@@ -56,9 +54,7 @@ exit 255
 class Link:
     """The connection between two emulated hosts."""
 
-    interfaces: int = 1
-    delay_ms: float = 0  # one way
-    mbit: int = 0  # per second and interface; 0 means unlimited
+    mbit: int = 0  # per second; 0 means unlimited
 
 
 @dataclass(frozen=True)
@@ -68,7 +64,7 @@ class JobSpec:
     variables: tuple[tuple[str, str], ...] = ()
     link: Link | None = None  # if set, the ranks are on two hosts, each with half of the cores
     ranks: tuple[int, ...] = (1, 1)  # on each host; without a link, all of them share this host
-    servers: int = 0  # parameter servers; with a link, see _start_servers
+    servers: int = 0  # parameter servers, only without a link
     shares_cores: bool = False  # whether each of those hosts may use all cores
     mpi: str = ""  # the MPI implementation that the ranks use in place of hora
     is_horovod: bool = False  # whether the ranks use the real Horovod in place of hora
@@ -134,7 +130,7 @@ class JobPool(ExitStack):
     def _start_on_hosts(self, spec: JobSpec) -> Ranks:
         require_hosts()
         link = spec.link
-        network = Network(2, interfaces=link.interfaces, delay_ms=link.delay_ms)
+        network = Network(2)
         self.enter_context(network)
         if link.mbit:
             self.enter_context(network.limited(link.mbit))
@@ -145,31 +141,9 @@ class JobPool(ExitStack):
             hosts = "--hosts=h1:{},h2:{}".format(*spec.ranks)
             command = [*on_h1, *_command(spec, hosts, "--log-level=error")]
             return self.enter_context(_launch(command, sum(spec.ranks), Ranks()))
-        variables = {"GLOO_SOCKET_IFNAME": ",".join(network.interfaces)}
-        variables |= QUIET | dict(spec.variables)
-        if spec.servers:
-            variables |= self._start_servers(network, spec)
+        variables = QUIET | dict(spec.variables)
         ranks = fork_ranks(network, spec.ranks, variables, divides_cores=not spec.shares_cores)
         return self.enter_context(ranks)
-
-    def _start_servers(self, network: Network, spec: JobSpec) -> dict[str, str]:
-        """Starts the parameter servers, and returns the variables that the ranks need.
-
-        Each host has a server. If the second host has no ranks, it has one on each interface.
-        """
-        secret = self.enter_context(tempfile.NamedTemporaryFile("w"))  # noqa: SIM115
-        print(secrets.token_hex(32), file=secret, flush=True)
-        variables = dict(spec.variables, HORA_SECRET_FILE=secret.name)
-        addresses = []
-        for index in range(spec.servers):
-            host, interface = (network.names[index], 0) if spec.ranks[1] else ("h2", index)
-            addresses.append(f"{network.address(host, interface)}:{SERVER_PORT}")
-            program = [sys.executable, "-m", "hora.cli", "server", "--listen", addresses[-1]]
-            prefix = ["taskset", "-c", ",".join(map(str, network.cores(host)))]
-            prefix += ["env", *map("=".join, variables.items())]
-            command = network.command(host, *prefix, *program)
-            self.callback(_terminate, subprocess.Popen(command, stdout=subprocess.DEVNULL))
-        return variables | {"HORA_SERVERS": ",".join(addresses)}
 
 
 def _command(spec: JobSpec, *horarun_options: str) -> list[str]:
@@ -197,12 +171,10 @@ def _horovod_command(*mpiexec_options: str, cores: int = 0) -> list[str]:
 
 
 @contextmanager
-def login_shell(
-    network: Network, prefix: Path | None = None, *, divides_cores: bool = False
-) -> Iterator[list[str]]:
+def login_shell(network: Network, *, divides_cores: bool = False) -> Iterator[list[str]]:
     """Yields the start of a command that runs a launcher on h1. Variables may follow it.
 
-    The launcher finds the programs of ``prefix``, and an ``ssh`` that enters the hosts directly.
+    The launcher finds an ``ssh`` that enters the hosts directly.
     """
 
     def enter(host: str, *argv: str) -> list[str]:
@@ -213,7 +185,7 @@ def login_shell(
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "ssh").write_text(_SSH.format(cases="\n".join(cases)))
         Path(folder, "ssh").chmod(0o700)
-        path = [folder, *([f"{prefix}/bin"] if prefix else []), os.environ["PATH"]]
+        path = [folder, os.environ["PATH"]]
         variables = [f"PATH={os.pathsep.join(path)}", f"HYDRA_LAUNCHER_EXEC={folder}/ssh"]
         yield enter("h1", "env", *variables, "HYDRA_LAUNCHER=ssh")
 

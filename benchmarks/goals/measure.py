@@ -89,7 +89,6 @@ class Bench(ExitStack):
         prints_profiles: Goals that measure the CPU time of each thread print it.
         on_record: Receives each row as soon as it is measured.
         jobs: The jobs of the current goal.
-        shared: Figures that several goals use.
         has_failed: A job failed or computed a wrong result.
     """
 
@@ -111,7 +110,6 @@ class Bench(ExitStack):
         self.prints_profiles = prints_profiles
         self.on_record: Callable[[Tables], None] = lambda _: None
         self.jobs = JobPool()
-        self.shared: dict[Any, Any] = {}
         self.has_failed = False
         self._seconds = seconds  # overrides the duration of every row
         self._outcome = Outcome()

@@ -95,9 +95,9 @@ def small_mlp() -> nn.Module:
     )
 
 
-def wide_mlp(width: int = 768) -> nn.Module:
-    """Returns 12 layers. At the default width they have 28 MB, which exceed most caches."""
-    return nn.Sequential(*(x for _ in range(12) for x in (nn.Linear(width, width), nn.ReLU())))
+def wide_mlp() -> nn.Module:
+    """Returns 12 layers with 28 MB, which exceed most caches."""
+    return nn.Sequential(*(x for _ in range(12) for x in (nn.Linear(768, 768), nn.ReLU())))
 
 
 def resnet18() -> nn.Module:
@@ -176,14 +176,6 @@ GPT_CLIPPED = replace(GPT_ADAMW, name="52 MB GPT, AdamW, clipping", max_norm=1.0
 # Its backward pass lasts about as long as the transfer of its gradients at 1 Gbit/s.
 GPT_SGD = replace(
     GPT_ADAMW, name="52 MB GPT", make_batch=partial(text_batch, 6), make_optimizer=SGD
-)
-LARGE_GPT = replace(GPT, name="194 MiB GPT, AdamW", make_model=partial(SmallGPT, 4, 1024, 16, 64))
-LARGE_ADAMW = Workload(
-    "192 MiB MLP, AdamW",
-    partial(wide_mlp, 2048),
-    partial(vector_batch, 8, 2048),
-    functional.mse_loss,
-    ADAMW,
 )
 
 

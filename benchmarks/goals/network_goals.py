@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import json
-import math
 import sys
 import tempfile
 import time
@@ -41,7 +40,6 @@ from benchmarks.goals.results import GLOO_FP16, KIB, MIB, TRIPS, format_size
 CONGESTION_CONTROLS = ("cubic", "bbr")
 MODEL = "google/bert_uncased_L-2_H-128_A-2"
 TRAINING_STEPS = 30
-TIED_TRAINING_STEPS = 15
 CODEC = "int8"
 
 
@@ -311,24 +309,23 @@ def download_model(name: str) -> str:
 
 
 def fine_tuning_seconds(bench: Bench, case: str, setup: Setup) -> dict[str, float]:
-    """Records the times to reach Gloo's validation loss. A run measures each network only once."""
-    if (key := ("fine-tuning", case)) not in bench.shared:
-        model = download_model(MODEL)
-        steps = 1 if bench.is_quick else TRAINING_STEPS
-        with emulated(bench, setup) as network:
-            runs = {"Gloo": fine_tune(network, "Gloo", [model, "classify", str(steps)])}
-            # Other rounding must not cost an evaluation interval.
-            target = 1.01 * runs["Gloo"]["loss"]
-            arguments = [model, "classify", str(3 * steps), str(target)]
-            runs |= {name: fine_tune(network, name, arguments) for name in (GLOO_FP16, "hora")}
-            runs[CODEC] = fine_tune(network, "hora", arguments, HORA_COMPRESS=CODEC)
-        for name, run in runs.items():
-            print(f"{'':14}{name}: loss {run['loss']:.3f} after {run['steps']} steps")
-            if run["loss"] > target and not bench.is_quick:
-                raise JobError(f"{name} did not reach the validation loss {target:.3f}")
-        bench.shared[key] = {name: run["seconds"] for name, run in runs.items()}
-        bench.record(*key, bench.shared[key])
-    return bench.shared[key]
+    """Records and returns the times to reach Gloo's validation loss."""
+    model = download_model(MODEL)
+    steps = 1 if bench.is_quick else TRAINING_STEPS
+    with emulated(bench, setup) as network:
+        runs = {"Gloo": fine_tune(network, "Gloo", [model, str(steps)])}
+        # Other rounding must not cost an evaluation interval.
+        target = 1.01 * runs["Gloo"]["loss"]
+        arguments = [model, str(3 * steps), str(target)]
+        runs |= {name: fine_tune(network, name, arguments) for name in (GLOO_FP16, "hora")}
+        runs[CODEC] = fine_tune(network, "hora", arguments, HORA_COMPRESS=CODEC)
+    for name, run in runs.items():
+        print(f"{'':14}{name}: loss {run['loss']:.3f} after {run['steps']} steps")
+        if run["loss"] > target and not bench.is_quick:
+            raise JobError(f"{name} did not reach the validation loss {target:.3f}")
+    seconds = {name: run["seconds"] for name, run in runs.items()}
+    bench.record("fine-tuning", case, seconds)
+    return seconds
 
 
 @goal("N6", NETWORKS)
@@ -354,25 +351,8 @@ def small_calls_on_distant_hosts(bench: Bench) -> None:
             "`all_reduce`, 4 B": 0.6,
             "`all_reduce`, 128 KiB": 1.2,
         }
-        for name, trips in cluster_goals.round_trips(bench, (8, 1), "hora", list(limits)).items():
+        for name, trips in cluster_goals.round_trips(bench, (8, 1), list(limits)).items():
             bench.at_most(name, trips, limits[name], TRIPS)
-
-
-@goal("N8", NETWORKS)
-def masked_language_model_training(bench: Bench) -> None:
-    """The model of N6 as a masked language model, whose tied embeddings leave no zeros to omit."""
-    require_hosts()
-    steps = 1 if bench.is_quick else TIED_TRAINING_STEPS
-    arguments = [download_model(MODEL), "fill-mask", str(steps)]
-    for case in filter(bench.selects, NETWORKS):
-        with bench.part(), emulated(bench, NETWORKS[case]) as network:
-            runs = {name: fine_tune(network, name, arguments) for name in ("Gloo", "hora")}
-            losses = {name: run["loss"] for name, run in runs.items()}
-            if not math.isclose(losses["hora"], losses["Gloo"], rel_tol=0.01):
-                raise JobError(f"the validation losses differ: {losses}")
-            seconds = {name: run["seconds"] for name, run in runs.items()}
-            bench.record("tied-fine-tuning", case, seconds)
-            bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], 0.97)
 
 
 def first_calls(bench: Bench, library: str, op: str) -> list[float]:

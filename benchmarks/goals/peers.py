@@ -51,7 +51,6 @@ NETWORK_MPI = {
 }  # fmt: skip
 # conda-forge builds Horovod with MPICH, for Python 3.9 and PyTorch 2.1.
 HOROVOD = ("horovod=0.28.1=cpu_mpi_mpich*", "pytorch=2.1.*=cpu*", "numpy<2")
-HOROVOD_TRANSFORMERS = "transformers==4.44.2"  # a release that supports this PyTorch
 HOROVOD_WARNINGS = "PYTHONWARNINGS=ignore"  # it was built with another patch release of PyTorch
 MPICH_TCP = ("MPIR_CVAR_CH4_NETMOD=ofi", "FI_PROVIDER=tcp", "FI_TCP_IFACE=eth0", "HYDRA_IFACE=eth0")
 
@@ -102,15 +101,9 @@ def install_network_mpi() -> Path:
     return _install_from_conda_forge("Open MPI and UCC", "conda-openmpi-5.0.11", *packages)
 
 
-def install_horovod(*, has_transformers: bool = False) -> Path:
+def install_horovod() -> Path:
     """Installs Horovod with its own Python, if necessary, and returns the prefix."""
-    prefix = _install_from_conda_forge("Horovod", "conda-horovod-0.28.1", *HOROVOD)
-    if has_transformers and not (marker := prefix / f".{HOROVOD_TRANSFORMERS}").exists():
-        print(f"Installing {HOROVOD_TRANSFORMERS} into {prefix}", flush=True)
-        pip = [prefix / "bin" / "python", "-m", "pip", "install", "--quiet"]
-        _run_installer(HOROVOD_TRANSFORMERS, *pip, HOROVOD_TRANSFORMERS, "numpy<2")
-        marker.touch()
-    return prefix
+    return _install_from_conda_forge("Horovod", "conda-horovod-0.28.1", *HOROVOD)
 
 
 def horovod_variables() -> list[str]:
@@ -122,21 +115,13 @@ def horovod_variables() -> list[str]:
     return [*MPICH_TCP, preload("sleeping_poll", "sleeping_yield"), HOROVOD_WARNINGS]
 
 
-def _create_environment(folder: Path, *more_packages: Path) -> None:
+def _create_environment(folder: Path) -> None:
     """Creates a virtual environment that also imports the packages of this one."""
     venv.create(folder, clear=True, symlinks=True)
     editable = str(ROOT / "python")  # on the path after `make develop`
     shared = [path for path in sys.path if path.endswith("-packages") or path == editable]
-    shared += map(str, more_packages)
     own = Path(sysconfig.get_path("platlib", vars={"platbase": folder}))
     (own / "shared.pth").write_text("".join(f"{path}\n" for path in shared))
-
-
-def install_horovodrun(folder: Path) -> Path:
-    """Creates an environment with Transformers and hora's ``horovodrun``. Returns ``folder``."""
-    _create_environment(folder, site_packages("Transformers"))
-    _run_installer("horovodrun", folder / "bin" / "python", "-m", "hora.cli", "install-horovodrun")
-    return folder
 
 
 def build_reference() -> str:

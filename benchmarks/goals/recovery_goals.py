@@ -1,4 +1,4 @@
-"""The costs of fault tolerance. Each goal runs a script of ../training, and has no target."""
+"""The time of a restart, which ../training/restarts.py measures. The goal has no target."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.goals.measure import Bench, goal
 from benchmarks.goals.paired import Figures
 from benchmarks.goals.results import ROOT
 
-SCRIPTS = ROOT / "benchmarks" / "training"
+SCRIPT = ROOT / "benchmarks" / "training" / "restarts.py"
 TRAINERS = {"transformers": "Hugging Face `Trainer`", "lightning": "Lightning"}
 RESTARTS = {
     f"{label}, lost {failure}": (trainer, failure)
@@ -21,20 +21,11 @@ RESTARTS = {
 }
 
 
-@goal("R1")
-def commit_time(bench: Bench) -> None:
-    """Time of an elastic commit."""
-    command = [sys.executable, SCRIPTS / "commits.py", f"--steps={8 if bench.is_quick else 40}"]
-    for case, options in {"Gradients present": [], "After `zero_grad()`": ["--zero-grad"]}.items():
-        figures = re.findall(r"(step|commit) ([\d.]+) ms", run_program(*command, *options))
-        bench.record("commits", case, {name: float(ms) / 1e3 for name, ms in figures})
-
-
 @goal("R2", RESTARTS)
 def trainer_restart_time(bench: Bench) -> None:
     """Time from a kill to a trainer's next step, against torchrun."""
     path = peers.python_path("Transformers", "Accelerate", "Lightning")
-    command = ["env", f"PYTHONPATH={path}", sys.executable, SCRIPTS / "restarts.py"]
+    command = ["env", f"PYTHONPATH={path}", sys.executable, SCRIPT]
     command += [f"--kills={bench.turns or (1 if bench.is_quick else 3)}"]
     for case in filter(bench.selects, RESTARTS):
         trainer, failure = RESTARTS[case]

@@ -75,14 +75,11 @@ def format_size(nbytes: int) -> str:
 
 
 def format_value(value: float, unit: str) -> str:
-    """Formats three significant digits, with a prefix for seconds ("s") and bytes ("B")."""
+    """Formats three significant digits, with a prefix for seconds ("s")."""
     if unit == TRIPS:
         return f"{value:.1f} {unit}"
     if unit == "s":
         value, unit = (1e6 * value, "µs") if abs(value) < 1e-3 else (1e3 * value, "ms")
-    elif unit == "B":
-        value = value / MIB
-        unit = "MiB"
     number = f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 3):.3g}"
     return f"{number}{unit}" if unit[:1] in ("", "×", "%") else f"{number} {unit}"
 

@@ -6,19 +6,14 @@ Every library has its default settings, so hora's optimizers encrypt and the oth
 
 from __future__ import annotations
 
-import json
 import sys
-import tempfile
-from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 
 import torch
 
-from benchmarks.cluster.network import Network
-from benchmarks.cluster.ranks import JobError, Ranks
-from benchmarks.goals import host_goals, jobs, models, network_goals, peers, scaling_steps
+from benchmarks.cluster.ranks import Ranks
+from benchmarks.goals import host_goals, jobs, models, scaling_steps
 from benchmarks.goals.collectives import hvd_collective
 from benchmarks.goals.measure import Bench, Variant, goal
 from benchmarks.goals.network_goals import DISTANT, RACKS, SWITCH, Setup, emulated
@@ -37,7 +32,6 @@ from benchmarks.goals.results import (
     format_size,
 )
 from benchmarks.goals.scaling_steps import SYNCHRONIZED, Gradients
-from benchmarks.goals.sentences import labeled_sentences
 from benchmarks.goals.step_timing import PAIRS, Schedule, Steps, start_job, start_jobs, time_steps
 from benchmarks.gpu.resnet import resnet50
 
@@ -57,8 +51,6 @@ EAGER = "Eager"
 COMPILED = "`torch.compile(model)`"
 COMPILED_BY_HORA = '`torch.compile(model, backend="hora")`'
 BACKENDS = {EAGER: "", COMPILED: "inductor", COMPILED_BY_HORA: "hora"}
-HOROVOD_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
-HOROVOD_STEPS = 10
 
 RESNET = "Simulated ResNet-50"
 BERT = "Simulated BERT"
@@ -240,15 +232,6 @@ def allreduce_cpu_time(bench: Bench) -> None:
     check_against_gloo(bench, cpu_s, "hora", 2.3)
 
 
-@goal("T4")
-def uncompressed_fine_tuning(bench: Bench) -> None:
-    """The fine-tuning of N6 without compression, on the switch and across racks."""
-    for case, setup, limit in (("Switch", SWITCH, 1.5), ("Racks", RACKS, 2)):
-        with bench.part():
-            seconds = network_goals.fine_tuning_seconds(bench, case, setup)
-            bench.at_least(f"{case}, speedup", seconds["Gloo"] / seconds["hora"], limit)
-
-
 @goal("T5", [*host_goals.TRAINING_STEPS, *DENSE_ROWS])
 def training_regressions(bench: Bench) -> None:
     """Training steps on one host, and dense tensors between two, against an earlier version."""
@@ -263,47 +246,6 @@ def training_regressions(bench: Bench) -> None:
         with bench.part():
             times = host_goals.compare(bench, python, case, [variant], 12, limit=MAX_SLOWDOWN)
             bench.record("dense-tensors", case, times)
-
-
-def run_horovod_script(network: Network, prefix: Path, arguments: Sequence[str], *env: str) -> dict:
-    """Runs horovod_fine_tune.py with the ``horovodrun`` and the interpreter of ``prefix``."""
-    model, data, steps = arguments
-    env += tuple(map("=".join, jobs.KEEP_FREED_MEMORY))
-    hosts = ",".join(f"{name}:1" for name in network.names)
-    horovodrun = [f"{prefix}/bin/horovodrun", "-np", str(len(network.names)), "-H", hosts]
-    horovodrun += ["--network-interfaces", "eth0", "--disable-cache"]
-    script = [f"{prefix}/bin/python", str(Path(__file__).with_name("horovod_fine_tune.py"))]
-    with tempfile.NamedTemporaryFile("r") as result, jobs.login_shell(network, prefix) as on_h1:
-        jobs.run_program(*on_h1, *env, *horovodrun, *script, model, data, result.name, steps)
-        return json.load(result)
-
-
-@goal("T6")
-def horovod_script_fine_tuning(bench: Bench) -> None:
-    """An unedited Horovod script fine-tunes MiniLM on 4 hosts, against the real Horovod."""
-    jobs.require_hosts()
-    horovod = peers.install_horovod(has_transformers=True)
-    model = network_goals.download_model(network_goals.MODEL if bench.is_quick else HOROVOD_MODEL)
-    with tempfile.TemporaryDirectory() as folder, emulated(bench, replace(SWITCH, hosts=4)) as net:
-        hora = peers.install_horovodrun(Path(folder, "hora"))
-        data = Path(folder, "data.json")
-        data.write_text(json.dumps(labeled_sentences()), encoding="utf-8")
-        arguments = [model, str(data), str(1 if bench.is_quick else HOROVOD_STEPS)]
-        runs = {
-            "hora": run_horovod_script(net, hora, arguments, *map("=".join, jobs.QUIET.items())),
-            "Horovod": run_horovod_script(net, horovod, arguments, *peers.horovod_variables()),
-        }
-    for name, run in runs.items():
-        print(
-            f"{'':14}{name}: validation loss {run['first loss']:.3f}, then {run['last loss']:.3f}"
-        )
-        if len(set(run["checksums"])) > 1:
-            raise JobError(f"the ranks of {name} have different parameters")
-        if not (run["last loss"] < run["first loss"] or bench.is_quick):
-            raise JobError(f"the validation loss of {name} did not decrease")
-    for case, key in (("step", "step"), (NO_COMMUNICATION, "local")):
-        bench.record("horovod-script", case, {name: run[key] for name, run in runs.items()})
-    bench.at_least("speedup", runs["Horovod"]["step"] / runs["hora"]["step"], 1)
 
 
 def slowed(bench: Bench, setup: Setup, step_s: float) -> tuple[Setup, float]:

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 import hora.torch as hvd
-import psutil
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -129,28 +128,6 @@ def torch_step(workload: Workload, wrapper: str, backend: str) -> Call:
         fully_shard(model, mesh=DeviceMesh.from_group(group, "cpu"))
     step = make_step(workload, model, workload.make_optimizer(model.parameters()))
     return checked(step, workload, model, range(worker.size))
-
-
-def training_memory(workload: Workload, uses_hora: bool) -> int:
-    """Returns this rank's proportional set size (PSS) after 3 steps with a sharded optimizer."""
-    model = new_model(workload)
-    if uses_hora:
-        optimizer = wrapped_optimizer(workload, model, is_sharded=True)
-    else:
-        from torch.distributed.optim import ZeroRedundancyOptimizer
-
-        process_group("gloo")
-        model = DistributedDataParallel(model, gradient_as_bucket_view=True)
-        optimizer = ZeroRedundancyOptimizer(
-            model.parameters(), torch.optim.AdamW, parameters_as_bucket_view=True
-        )
-    step = make_step(workload, model, optimizer)
-    for _ in range(3):
-        step()
-    hvd.barrier()  # PSS divides a shared page among the ranks that map it at this time
-    used = psutil.Process().memory_full_info().pss
-    hvd.barrier()
-    return used
 
 
 def generation(backend: str) -> Call:

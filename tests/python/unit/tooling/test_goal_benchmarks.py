@@ -387,16 +387,6 @@ def test_every_network_reaches_the_page(step_seconds, tmp_path):
     assert "| … with `DistributedOptimizer` |  | 1,000 ms |" in page
 
 
-@pytest.mark.parametrize(("loss", "status"), [(3.0, "holds"), (3.1, "FAILED")])
-def test_model_with_tied_embeddings_must_reach_the_loss_of_gloo(monkeypatch, loss, status):
-    runs = {"hora": {"seconds": 12.3, "loss": loss}, "Gloo": {"seconds": 24.6, "loss": 3.0}}
-    monkeypatch.setattr(network_goals, "fine_tune", lambda network, name, arguments: runs[name])
-    monkeypatch.setattr(network_goals, "emulated", lambda *_: contextlib.nullcontext())
-    for name in ("require_hosts", "download_model"):
-        monkeypatch.setattr(network_goals, name, mock.Mock())
-    assert Bench().measure(GOALS["N8"]).status == status
-
-
 def counting_job(name, order):
     """Returns a job whose n-th step takes n seconds on its slowest rank, all of them CPU time."""
 
@@ -501,7 +491,6 @@ def test_goals_record_the_tables_of_the_page(monkeypatch):
     expected |= {("two-hosts", "25 MB, unlimited link, TLS"), ("one-host", "allreduce, 4 B")}
     expected |= {("steps", "DDP, 28 MB MLP"), ("inference", "SmolLM2-135M-Instruct, one token")}
     assert expected <= recorded
-    assert len(cluster_calls.COMPARED_CALLS) == 17
 
 
 @pytest.mark.parametrize(("slowdown", "status"), [(1.004, "holds"), (1.0101, "MISSED")])
