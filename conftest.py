@@ -3,7 +3,7 @@
 import pytest
 from support.jobs.fork_server import share_servers
 
-pytest_plugins = ["support.suite.dependencies", "support.suite.tiers"]
+pytest_plugins = ["support.jobs.stderr_check", "support.suite.dependencies", "support.suite.tiers"]
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -48,6 +48,7 @@ def uses_only_nccl():
 """
 
 
+@pytest.mark.allow_stderr("sent between hosts by NCCL")
 def test_group_between_hosts_uses_nccl_and_warns_once_unless_tls_is_requested():
     script = """
 os.environ["HORA_DATA_PLANE"] = "tls"

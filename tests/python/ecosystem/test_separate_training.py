@@ -32,6 +32,7 @@ def case(library, *values, marks=()):
         case("lightning_fabric", "Fabric", DEVICES),
     ],
 )
+@pytest.mark.allow_stderr("uses only 1 of the job's 2 ranks")
 def test_script_without_the_setting_gets_one_warning(tmp_path, library, title, setting):
     output = run(REPLACING, PROGRAM, tmp_path, library)
     assert output.count("the library uses 1 of the ranks") == 2
@@ -58,6 +59,7 @@ def test_variable_that_the_warning_names_needs_no_edit(tmp_path):
 
 
 @needs("accelerate")
+@pytest.mark.allow_stderr("uses only 1 of the job's 2 ranks")
 def test_warning_also_appears_under_torchrun(tmp_path, monkeypatch):
     monkeypatch.setenv("HORA_REPLACE_GLOO", "1")
     assert len(re.findall(WARNING, run(TORCHRUN, PROGRAM, tmp_path, "accelerate"))) == 1

@@ -230,6 +230,7 @@ def test_network_interfaces_select_the_interface_of_nccl(launch, interfaces, giv
     assert launch(*options, *show, env={"NCCL_SOCKET_IFNAME": given})[1] == [f"[0] {expected}"]
 
 
+@pytest.mark.allow_stderr("does not use HOROVOD_SIZE=8")
 def test_horovod_mode_sets_the_topology_variables(launch):
     show = ("sh", "-c", 'echo "$HOROVOD_RANK/$HOROVOD_SIZE $HOROVOD_LOCAL_RANK $HOROVOD_HOSTNAME"')
     outer = {"HOROVOD_RANK": "7", "HOROVOD_SIZE": "8"}

@@ -39,6 +39,7 @@ def before_each_login(ssh, command: str) -> None:
     "command",
     ["train.py", "python train.py", "python3 -u train.py", "-m train", "./train.sh", "sh train.sh"],
 )
+@pytest.mark.allow_stderr("differs from the one that")
 def test_script_that_differs_causes_one_warning(ssh, launch, folder, command):
     name = "train.sh" if "train.sh" in command else "train.py"
     write_program(folder / name, "# new")

@@ -63,6 +63,7 @@ def test_horarun_in_each_task_of_srun_needs_nnodes(monkeypatch):
         ({**BATCH, "HORA_LOG_LEVEL": "error"}, ""),
     ],
 )
+@pytest.mark.allow_stderr("this job (runs on|has one rank|does not use)")
 def test_single_process_warns_once(variables, text):
     program = "from hora import runtime as r; r.init(); r.shutdown(); r.init(); print(r.size())"
     result = subprocess.run(

@@ -171,6 +171,7 @@ dist.destroy_process_group()
 
 
 @pytest.mark.parametrize(("when", "ranks"), [_FAILURES[2], _FAILURES[3], _FAILURES[5]])
+@pytest.mark.allow_stderr("all process groups stay on Gloo")
 def test_all_ranks_stay_on_gloo_with_one_warning_if_hora_fails_on_an_untested_release(when, ranks):
     text = f"""
 break_hora({when!r}, {ranks})
@@ -209,6 +210,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.allow_stderr("all process groups stay on Gloo")
 def test_all_ranks_stay_on_gloo_with_one_warning_if_pytorch_lacks_a_name():
     done = run_program(_WITHOUT_NAMES, ranks=2)
     reason = (

@@ -108,6 +108,7 @@ report([state.total for state in states] + [train(make(), 2, rate=4), train(make
     check(tmp_path, run(tmp_path, text, "0.5.1"), [3, 6, 8, 10])
 
 
+@pytest.mark.allow_stderr("with the result of rank")
 def test_smaller_group_finishes_a_stage_and_admits_a_replacement_in_the_next(tmp_path):
     text = """
 @hvd.elastic.run
@@ -141,6 +142,7 @@ def test_restart_from_disk_skips_the_finished_stage_on_any_number_of_ranks(tmp_p
     check(tmp_path, job, CONSECUTIVE_RESULT, size=3)
 
 
+@pytest.mark.allow_stderr("without its final state")
 def test_stage_beyond_the_memory_limit_warns_and_training_stays_exact(tmp_path):
     env = {"HORA_STAGE_MEMORY_BYTES": "0"}
     job = run(tmp_path, CONSECUTIVE.replace("first, teacher", "first"), "0.between", env=env)

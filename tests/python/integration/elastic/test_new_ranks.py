@@ -99,6 +99,7 @@ def test_new_rank_may_call_wrap_optimizer_outside_the_elastic_functions(tmp_path
 
 
 @pytest.mark.cpu_bound
+@pytest.mark.allow_stderr("has joined with batch_size=4")
 def test_added_rank_takes_the_batch_size_of_the_job(tmp_path):
     grow = tmp_path / "grow"
     discovery = f"--host-discovery-script=[ -e {grow} ] && echo localhost:3 || echo localhost:2"

@@ -41,6 +41,7 @@ INIT_FIRST = "hvd.init(); from mpi4py import MPI"
     ],
     ids=["import first", "init first", "uninitialized", "unused", "one rank", "mpirun"],
 )
+@pytest.mark.allow_stderr("mpi4py sees only one rank")
 def test_warning_and_thread_support_depend_on_the_launcher(tmp_path, options, code, warnings):
     (tmp_path / "mpi4py").mkdir()
     (tmp_path / "mpi4py" / "__init__.py").write_text("initialize = True\n")

@@ -402,6 +402,7 @@ def test_rank_that_exits_under_another_launcher_is_named(two, tmp_path):
     assert_nothing_left(two)
 
 
+@pytest.mark.allow_stderr("rejected a connection")
 def test_wrong_key_is_rejected_without_ending_the_job(two, tmp_path):
     """Ranks with the wrong key fail at once. The others keep waiting, and name the rejection."""
 

@@ -17,6 +17,7 @@ import hora
 
 from support.jobs.fork_server import forked_python
 from support.jobs.pidfd import pidfd_open
+from support.jobs.stderr_check import check_stderr
 from support.jobs.waiting import wait_until
 
 DEADLINE_S = 20.0  # for one event, or for a job without PyTorch
@@ -118,6 +119,8 @@ class Launch:
             output = "\n".join([*self.lines, rest.decode(errors="replace")])
             raise AssertionError(f"the job timed out after {self.timeout_s} s:\n{output}") from None
         stdout = (self.unread + (out or b"")).decode()
+        if self.process.stderr is None:  # communicate() has checked only the rest of the output
+            check_stderr(self.process.returncode, "\n".join(self.lines))
         self.lines += stdout.splitlines()
         self.unread = b""
         return JobResult(self.process.returncode, stdout, (err or b"").decode())
