@@ -5,6 +5,7 @@ As in nccl-tests, the *size* is the larger of what a rank sends and what it rece
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import astuple, dataclass
 from typing import Any
@@ -22,6 +23,9 @@ _REDUCTIONS: dict[str, Callable[[torch.Tensor, int], torch.Tensor]] = {
     "product": torch.prod,
 }
 
+_PERIOD = 65_521  # Of the random values. The transport gains nothing from their repetition.
+_MAX_NORMAL_VALUE = 8
+
 Call = Callable[[], Any]  # Returns the result, or fills the target tensor.
 
 
@@ -30,6 +34,20 @@ def bus_factor(op: str, ranks: int) -> float:
     if op == "allreduce":
         return 2 * (ranks - 1) / ranks
     return 1.0 if op == "broadcast" else (ranks - 1) / ranks
+
+
+def random_values(count: int, dtype: torch.dtype, seed: int) -> torch.Tensor:
+    """Returns the input of a timed call: normal random values, or positive random integers.
+
+    The transport would send constants and zeros in far fewer bytes than gradients.
+    """
+    options: dict[str, Any] = {"generator": torch.Generator().manual_seed(seed), "dtype": dtype}
+    shape = (min(count, _PERIOD),)
+    if dtype.is_floating_point:
+        period = torch.randn(shape, **options)
+    else:
+        period = torch.randint(1, torch.iinfo(dtype).max, shape, **options)
+    return period.repeat(-(-count // _PERIOD))[:count]
 
 
 @dataclass(frozen=True)
@@ -52,17 +70,24 @@ class Collective:
         return self.op in ("allreduce", "reducescatter")
 
     @property
-    def sums_integers(self) -> bool:
-        """Whether the collective is a sum of integers."""
-        return self.reduces and self.reduction == "sum" and not self.dtype.is_floating_point
-
-    @property
     def can_be_in_place(self) -> bool:
         """Whether input and output may be the same tensor."""
         return self.op in ("allreduce", "broadcast")
 
+    def calls_per_input(self, size: int) -> int | None:
+        """Returns how many calls in place one random input allows, or None for any number.
+
+        Repeated sums and products would end as infinities or zeros.
+        """
+        if not self.reduces or self.reduction not in ("sum", "product") or size == 1:
+            return None
+        if self.reduction == "product" or not self.dtype.is_floating_point:
+            return 1
+        # Each sum multiplies the largest value by at most the number of ranks.
+        return max(1, int(math.log(torch.finfo(self.dtype).max / _MAX_NORMAL_VALUE, size)))
+
     def source(self, rank: int, size: int) -> torch.Tensor:
-        """Returns the input of ``rank``: small integers, so that sums are exact."""
+        """Returns the checked input of ``rank``: small integers, so that sums are exact."""
         count = self.count // size if self.op == "allgather" else self.count
         return (torch.arange(count) % 7 + rank + 1).to(self.dtype)
 

@@ -16,7 +16,14 @@ from typing import Any
 import torch
 
 import hora.torch as hvd
-from hora.cli.bench.collectives import Collective, GlooLibrary, HoraLibrary, Library, bus_factor
+from hora.cli.bench.collectives import (
+    Collective,
+    GlooLibrary,
+    HoraLibrary,
+    Library,
+    bus_factor,
+    random_values,
+)
 from hora.cli.bench.options import min_elements
 
 ROUNDS = 5  # The libraries are interleaved in each round.
@@ -39,26 +46,25 @@ class BenchCase:
         self.wrong = 0
 
     def check(self) -> None:
-        """Runs the call once and counts the wrong elements."""
+        """Counts the wrong elements of one call, and then selects the input of the timed calls."""
         result = self.call() if self.call else None
         output = self._target if result is None else result
         self.wrong = self._collective.count_wrong(output, hvd.rank(), hvd.size())
-        # The transport omits zeros. Ones stay ones, or become infinite in repeated sums of floats.
-        self._source.fill_(1)
-        self._target.fill_(1)
+        self._source.copy_(random_values(len(self._source), self._source.dtype, hvd.rank()))
 
     def run(self, iterations: int, keep: bool) -> None:
         """Times back-to-back calls after a barrier, and records the mean if ``keep`` is true."""
         call = self.call or (lambda: None)
-        # Repeated sums of integers wrap around to zero, so each starts from ones again.
-        refills = self._in_place and self._collective.sums_integers
+        limit = self._collective.calls_per_input(hvd.size()) if self._in_place else None
+        calls_per_input = limit or max(1, iterations)
         spent_s = 0.0
-        self._library.barrier()
-        for calls in [1] * iterations if refills else [iterations]:
-            if refills:
-                self._target.fill_(1)
+        for done in range(0, iterations, calls_per_input):
+            if self._in_place:
+                self._target.copy_(self._source)
+            if done == 0:
+                self._library.barrier()
             begin = time.perf_counter()
-            for _ in range(calls):
+            for _ in range(min(calls_per_input, iterations - done)):
                 call()
             spent_s += time.perf_counter() - begin
         if keep:

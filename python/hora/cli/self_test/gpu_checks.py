@@ -130,7 +130,7 @@ def start_torch_nccl(device: torch.device) -> str:
 
 def training_steps(device: torch.device) -> dict[str, Callable[[], None]]:
     """Returns a step of the same model with "hora" and with "ddp". Needs ``start_torch_nccl``."""
-    batch = torch.ones(_BATCH_SIZE, _WIDTH, device=device)
+    batch = torch.randn(_BATCH_SIZE, _WIDTH, device=device)
 
     def step(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         optimizer.zero_grad()

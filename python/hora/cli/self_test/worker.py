@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import nn
 
 import hora.torch as hvd
-from hora.cli.bench.collectives import bus_factor
+from hora.cli.bench.collectives import bus_factor, random_values
 from hora.cli.self_test import gpu_checks
 from hora.cli.self_test.cases import MAX_BYTES, PARTS, cases, check, difference
 from hora.cli.self_test.report import LATE_RANK, MIXED_PRECISION, SIDE_STREAMS, TORCH_NCCL
@@ -239,7 +239,8 @@ def _measure_allreduce(prefix: str, allreduce: _Allreduce, device: torch.device)
     small = partial(allreduce, torch.ones(1, device=device))
     small_us = _seconds_per_call(small, device, _SMALL_CALLS) * 1e6
     send_from_rank_0("figure", name=f"{prefix}allreduce_4B_us", value=small_us)
-    large = partial(allreduce, torch.ones(MAX_BYTES // 4, device=device))
+    # All ranks have the same values, so that their maximum in place keeps them.
+    large = partial(allreduce, random_values(MAX_BYTES // 4, torch.float32, seed=0).to(device))
     large_s = _seconds_per_call(large, device, _LARGE_CALLS)
     busbw = MAX_BYTES / large_s / 1e9 * bus_factor("allreduce", hvd.size())
     send_from_rank_0("figure", name=f"{prefix}allreduce_64MiB_ms", value=large_s * 1e3)

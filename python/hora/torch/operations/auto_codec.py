@@ -84,8 +84,10 @@ def _measure(candidates: Sequence[Options]) -> list[float]:
     best = [math.inf] * len(candidates)
     for _ in range(_ROUNDS):
         for index, candidate in enumerate(candidates):
+            # The transport would pack the rounded result of a codec better than a gradient.
+            probe = values.clone()
             start = time.perf_counter()
-            start_in_place("fastest codec", values, candidate, blocking=True).wait()
+            start_in_place("fastest codec", probe, candidate, blocking=True).wait()
             best[index] = min(best[index], time.perf_counter() - start)
     mean = torch.tensor(best, dtype=torch.float64, device="cpu")
     start_in_place("fastest codec (times)", mean, candidates[0], blocking=True).wait()

@@ -96,10 +96,10 @@ def test_wrong_elements_are_counted():
     assert collective.count_wrong(result, 0, 2) == 1
 
 
-@pytest.mark.parametrize("dtype", [torch.float16, torch.int8, torch.int64], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.int8, torch.int64], ids=str)
 @pytest.mark.parametrize("reduction", ["sum", "product"])
 @pytest.mark.parametrize("in_place", [False, True])
-def test_timed_calls_send_no_zeros(monkeypatch, dtype, reduction, in_place):
+def test_timed_calls_send_finite_random_values(monkeypatch, dtype, reduction, in_place):
     monkeypatch.setattr("hora.cli.bench.worker.hvd", mock.Mock(rank=lambda: 0, size=lambda: 2))
     inputs = []
 
@@ -111,10 +111,12 @@ def test_timed_calls_send_no_zeros(monkeypatch, dtype, reduction, in_place):
         return allreduce_of_two_equal_ranks
 
     library = mock.Mock(call=prepare, empty=lambda count, dtype: torch.empty(count, dtype=dtype))
-    case = BenchCase(library, Collective("allreduce", 14, dtype, reduction), in_place)
+    case = BenchCase(library, Collective("allreduce", 100, dtype, reduction), in_place)
     case.check()
-    case.run(100, keep=True)
-    assert len(inputs) == 101 and torch.stack(inputs).all()
+    case.run(300, keep=True)
+    timed = torch.stack(inputs[1:])
+    assert len(timed) == 300 and timed.all() and timed.isfinite().all()
+    assert all(len(each.unique()) > 50 for each in timed)
 
 
 def test_bus_bandwidth_is_that_of_nccl_tests():
