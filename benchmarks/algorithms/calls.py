@@ -78,21 +78,15 @@ def compressed_allreduce(codec: str, nbytes: int) -> Call:
     return lambda: hvd.allreduce(values, name=codec, **CODECS[codec])
 
 
-def optimizer_of(algorithm: Any, *sizes: int) -> torch.optim.Optimizer:
-    """Returns an optimizer whose parameters have gradients, so that a step needs no model."""
-    weights = [nn.Parameter(-torch.ones(size)) for size in sizes]  # steps lead away from zero
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, lr=0.01), algorithm=algorithm)
-    for weight in weights:
-        weight.grad = torch.ones_like(weight)
-    return optimizer
-
-
 def straggler_steps(staleness: float, probability: float, factor: int, seconds: float) -> int:
     """Returns the steps that this rank completes in ``seconds`` with parameter servers.
 
     A step takes ``factor`` times as long with ``probability``; if that is 0, always on rank 0.
     """
-    optimizer = optimizer_of(hvd.ParameterServer(staleness=staleness), 10_000)
+    weight = nn.Parameter(torch.randn(10_000))
+    algorithm = hvd.ParameterServer(staleness=staleness)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.01), algorithm=algorithm)
+    weight.grad = torch.randn_like(weight)
     generator = random.Random(hvd.rank())
     optimizer.step()  # connects to the servers
     hvd.barrier()

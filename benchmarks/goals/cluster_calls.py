@@ -54,13 +54,15 @@ def _collective(function: str, nbytes: int) -> Prepared:
 def _ddp_step() -> Prepared:
     layers = [nn.Linear(512, 512) for _ in range(3)]
     wrapped = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
+    values = collectives.input_of(worker.rank, 16 * 512).view(16, 512)
 
     def step() -> None:
         wrapped.zero_grad()
-        ((worker.rank + 1) * wrapped(torch.ones(2, 512)).sum()).backward()
+        wrapped(values).backward(values)
 
     def check() -> None:
-        if not torch.allclose(layers[-1].bias.grad, torch.tensor(worker.size + 1.0)):
+        total = collectives.expected_output("allreduce", values.numel()).view_as(values).sum(0)
+        if not torch.allclose(layers[-1].bias.grad, total / worker.size, atol=1e-4):
             raise AssertionError("DDP did not average the gradients")
 
     step()  # DDP rebuilds its buckets after the first step

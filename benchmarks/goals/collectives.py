@@ -1,50 +1,54 @@
 """The collective calls that are timed. Each factory runs on a rank and checks the call's result.
 
 ``nbytes`` is the size of a rank's input or output, whichever is larger, as in nccl-tests.
-The transport omits zeros, so all inputs are positive. Repeated sums in place become infinite, which
-takes no more time.
+The inputs are those of values.py.
 """
 
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import torch
 import torch.distributed as dist
 
-from benchmarks.goals import peers, worker
+from benchmarks.goals import peers, values, worker
 from benchmarks.goals.process_groups import process_group
-from benchmarks.goals.worker import Call
+from benchmarks.goals.worker import Call, InPlaceCall
 
 
 def input_of(rank: int, count: int) -> torch.Tensor:
-    """Returns the known input of a rank: integers whose sums are exact."""
-    return torch.arange(rank + 1.0, rank + 14.0).repeat(count // 13 + 1)[:count]
+    """Returns the known input of a rank."""
+    return torch.from_numpy(values.input_of(rank, count))
 
 
 def expected_output(op: str, count: int) -> torch.Tensor:
     """Returns this rank's result of a collective on known inputs of ``count`` elements."""
-    inputs = [input_of(rank, count) for rank in range(worker.size)]
-    if op in ("alltoall", "reducescatter", "scatter"):
-        inputs = [each.chunk(worker.size)[worker.rank] for each in inputs]
     if op in ("allreduce", "reduce", "reducescatter"):
-        return sum(inputs[1:], inputs[0])
-    return inputs[0] if op in ("broadcast", "scatter") else torch.cat(inputs)
+        parts = [torch.from_numpy(values.sum_of_inputs(worker.size, count))]
+    else:
+        senders = 1 if op in ("broadcast", "scatter") else worker.size
+        parts = [input_of(rank, count) for rank in range(senders)]
+    if op in ("alltoall", "reducescatter", "scatter"):
+        parts = [each.chunk(worker.size)[worker.rank] for each in parts]
+    return torch.cat(parts)
 
 
 def check(op: str, source: torch.Tensor, output: torch.Tensor) -> None:
     """Raises unless ``output`` is the result of ``op`` on known inputs. The root is rank 0."""
-    has_result = worker.rank == 0 or op not in ("gather", "reduce")
-    if has_result and not torch.equal(output, expected_output(op, source.numel())):
+    if worker.rank != 0 and op in ("gather", "reduce"):
+        return
+    if not values.are_close(output.numpy(), expected_output(op, source.numel()).numpy()):
         raise AssertionError(f"{op} of {source.nbytes} bytes returned a wrong result")
 
 
-def checked(op: str, call: Call, source: torch.Tensor, output: torch.Tensor) -> Call:
+def checked(op: str, call: Call, source: torch.Tensor, output: torch.Tensor) -> Call | InPlaceCall:
     """Runs ``call`` on known inputs, and returns it if its result or ``output`` is right."""
-    source.copy_(input_of(worker.rank, source.numel()))
+    reset = partial(source.copy_, input_of(worker.rank, source.numel()))
+    reset()
     result = call()
     check(op, source, result if isinstance(result, torch.Tensor) else output)
-    return call
+    return InPlaceCall(call, reset) if op in ("allreduce", "reduce") else call
 
 
 def buffers(op: str, nbytes: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -57,7 +61,7 @@ def buffers(op: str, nbytes: int) -> tuple[torch.Tensor, torch.Tensor]:
     return source, torch.zeros(part if op in ("reducescatter", "scatter") else part * worker.size)
 
 
-def hvd_collective(op: str, nbytes: int) -> Call:
+def hvd_collective(op: str, nbytes: int) -> Call | InPlaceCall:
     """Returns a blocking call of hora or Horovod, whichever the rank has initialized."""
     source, output = buffers(op, nbytes)
     return checked(op, hvd_call(op, source), source, output)
@@ -75,13 +79,13 @@ def hvd_call(op: str, source: torch.Tensor) -> Call:
     }[op]
 
 
-def deepspeed_allreduce(nbytes: int) -> Call:
+def deepspeed_allreduce(nbytes: int) -> Call | InPlaceCall:
     allreduce = peers.deepspeed_allreduce()
     tensor = torch.empty(nbytes // 4)
     return checked("allreduce", lambda: allreduce(tensor), tensor, tensor)
 
 
-def mpi_collective(op: str, nbytes: int) -> Call:
+def mpi_collective(op: str, nbytes: int) -> Call | InPlaceCall:
     from mpi4py.MPI import COMM_WORLD, IN_PLACE
 
     source, output = buffers(op, nbytes)
@@ -110,7 +114,7 @@ DIST_FUNCTIONS = {
 }
 
 
-def dist_collective(backend: str, function: str, nbytes: int) -> Call:
+def dist_collective(backend: str, function: str, nbytes: int) -> Call | InPlaceCall:
     """Returns a blocking ``torch.distributed`` call."""
     op = DIST_FUNCTIONS[function]
     group = process_group(backend)

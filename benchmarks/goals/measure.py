@@ -45,7 +45,7 @@ class Variant:
     """One side of a comparison. On each rank of ``job``, ``make_call(*args)`` returns the call."""
 
     name: str
-    make_call: Callable[..., worker.Call]
+    make_call: Callable[..., worker.Call | worker.InPlaceCall]
     args: tuple[Any, ...]
     job: JobSpec = field(default_factory=JobSpec)
 

@@ -10,7 +10,7 @@ from functools import partial
 
 import numpy as np
 
-from benchmarks.goals import worker
+from benchmarks.goals import values, worker
 from benchmarks.goals.worker import Call
 
 OPERATIONS = ("allreduce", "allgather", "reducescatter", "broadcast")
@@ -48,6 +48,15 @@ def _mpi_call(op: str, source: np.ndarray, output: np.ndarray) -> Call:
     }[op]
 
 
+def _expected_output(op: str, count: int) -> np.ndarray:
+    if op == "allgather":
+        return np.concatenate([values.input_of(rank, count) for rank in range(worker.size)])
+    if op == "broadcast":
+        return values.input_of(0, count)
+    total = values.sum_of_inputs(worker.size, count)
+    return np.split(total, worker.size)[worker.rank] if op == "reducescatter" else total
+
+
 def prepare(is_mpi: bool, op: str, nbytes: int) -> None:
     """Selects the call. ``nbytes`` is the size of the input or output, whichever is larger."""
     size = worker.size
@@ -56,8 +65,6 @@ def prepare(is_mpi: bool, op: str, nbytes: int) -> None:
     counts = {"allgather": (part, part * size), "reducescatter": (part * size, part)}.get(op)
     source = np.empty(counts[0] if counts else count, np.float32)
     output = np.empty(counts[1], np.float32) if counts else source
-    total = size * (size + 1) // 2
-    expected = {"allgather": np.arange(1, size + 1).repeat(part), "broadcast": 1}.get(op, total)
 
     make_call = _mpi_call if is_mpi else _horovod_call if worker.hvd else _torch_call
     call = make_call(op, source, output)
@@ -68,10 +75,10 @@ def prepare(is_mpi: bool, op: str, nbytes: int) -> None:
 
     def check() -> None:
         result = output if returned[0] is None else returned[0].numpy()
-        if not (result == expected).all():
+        if not values.are_close(result, _expected_output(op, len(source))):
             raise AssertionError(f"{op} of {nbytes} bytes returned a wrong result")
 
-    fill = partial(source.fill, worker.rank + 1)
+    fill = partial(np.copyto, source, values.input_of(worker.rank, len(source)))
     _steps[:] = fill, run, check, worker.barrier if is_mpi else int
 
 

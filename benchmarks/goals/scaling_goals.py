@@ -222,7 +222,7 @@ def allreduce_cpu_time(bench: Bench) -> None:
         start_jobs(bench, network, names, divides_cores=True) as started,
     ):
         for job in started.values():
-            job.call(scaling_steps.prepare_allreduce, bench.size(ALLREDUCE_BYTES))
+            job.call(scaling_steps.prepare_sum, bench.size(ALLREDUCE_BYTES))
         steps = time_steps(bench, started, replace(CPU_BOUND_SCHEDULE, untimed_steps=1))
     cpu_s = Figures(steps.cpu_s, PAIRS)
     case = format_size(ALLREDUCE_BYTES)

@@ -9,6 +9,7 @@ import gc
 import os
 import resource
 import time
+import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -18,9 +19,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 
 from benchmarks.cluster.network import sent_bytes
-from benchmarks.goals import collectives, models, worker
+from benchmarks.goals import collectives, models, values, worker
 from benchmarks.goals.worker import Call
 
 DDP_BUCKET_MB = 25  # PyTorch's default
@@ -29,9 +31,13 @@ EMBEDDING_WIDTH = 768
 USED_ROWS = 16  # a batch uses one in this many rows of an embedding
 WRAPPED = "wrap_optimizer"
 SYNCHRONIZED = "synchronize()"  # a DistributedOptimizer in a script that could clip its gradients
+BF16_HOOK = "bf16_compress_hook"  # DDP with that hook
+SMALLEST_PART = 32  # with unequal parts, the samples of rank 0; each further rank has one more
+# The largest relative error of a result, by the type in which the library adds.
+TOLERANCES = {torch.float32: 1e-5, torch.bfloat16: 2e-2}
 
 _steps: list[Call] = []  # runs a step, returns a checksum of its result, and may reset its input
-_script = ""  # WRAPPED, SYNCHRONIZED, or "" for a plain script
+_script = ""  # WRAPPED, SYNCHRONIZED, BF16_HOOK, or "" for a plain script
 
 
 @dataclass(frozen=True)
@@ -42,6 +48,8 @@ class Gradients:
     layers: Sequence[Sequence[int]]  # the real sizes of each layer's parameters, in forward order
     divisor: int  # of each size, and of DDP's buckets
     has_embedding: bool = False  # whether the first parameter is an embedding table
+    recording: str = ""  # a file of recorded_gradients.py, or "" for normal random values
+    has_unequal_parts: bool = False  # whether wrap_optimizer gets unequal rank weights
 
 
 @dataclass(frozen=True)
@@ -57,25 +65,22 @@ class Sample:
 
 
 class _SleepingLayer(torch.autograd.Function):
-    """Takes ``seconds`` in the backward pass, and returns gradients whose values are rank + 1."""
+    """Takes ``seconds`` in the backward pass, and returns copies of the given gradients."""
 
     @staticmethod
     def forward(
-        context: Any, x: torch.Tensor, seconds: float, is_embedding: bool, *parameters: torch.Tensor
+        context: Any, x: torch.Tensor, seconds: float, gradients: list[torch.Tensor], *_: Any
     ) -> torch.Tensor:
-        context.layer = seconds, is_embedding, [len(parameter) for parameter in parameters]
+        context.layer = seconds, gradients
         return x + 1
 
     @staticmethod
     def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        seconds, is_embedding, sizes = context.layer
+        seconds, gradients = context.layer
         end = time.monotonic() + seconds
-        gradients = [torch.full((size,), worker.rank + 1.0) for size in sizes]
-        if is_embedding:
-            period = USED_ROWS * EMBEDDING_WIDTH
-            gradients[0][: sizes[0] // period * period].reshape(-1, period)[:, EMBEDDING_WIDTH:] = 0
+        copies = [each.clone() for each in gradients]
         time.sleep(max(0, end - time.monotonic()))
-        return (gradient, None, None, *gradients)
+        return (gradient, None, None, *copies)
 
 
 class _SleepingModel(nn.Module):
@@ -87,12 +92,23 @@ class _SleepingModel(nn.Module):
         )
         self.has_embedding = gradients.has_embedding
         self.step_s = step_s
+        own = iter(self.gradients_from(_periods(gradients.recording)[worker.rank]))
+        self.gradients = [[next(own) for _ in layer] for layer in self.layers]
+
+    def gradients_from(self, period: torch.Tensor) -> Sequence[torch.Tensor]:
+        """Returns a gradient for each parameter, which together repeat ``period``."""
+        sizes = [len(parameter) for parameter in self.parameters()]
+        gradients = _repeated(period, sum(sizes)).split(sizes)
+        if self.has_embedding:
+            stride = USED_ROWS * EMBEDDING_WIDTH
+            gradients[0][: sizes[0] // stride * stride].view(-1, stride)[:, EMBEDDING_WIDTH:] = 0
+        return gradients
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         end = time.monotonic() + (1 - BACKWARD_SHARE) * self.step_s
         layer_s = BACKWARD_SHARE * self.step_s / len(self.layers)
         for index, layer in enumerate(self.layers):
-            x = _SleepingLayer.apply(x, layer_s, self.has_embedding and index == 0, *layer)
+            x = _SleepingLayer.apply(x, layer_s, self.gradients[index], *layer)
         time.sleep(max(0, end - time.monotonic()))
         return x
 
@@ -105,6 +121,26 @@ class _NoUpdate(torch.optim.Optimizer):
 
     def step(self, closure: Any = None) -> None:
         pass
+
+
+def _periods(recording: str) -> torch.Tensor:
+    """Returns a row for each rank, with the values that its gradients repeat."""
+    if recording:
+        return torch.load(recording, weights_only=True)[: worker.size]
+    return torch.stack([collectives.input_of(rank, values.PERIOD) for rank in range(worker.size)])
+
+
+def _repeated(period: torch.Tensor, count: int) -> torch.Tensor:
+    return period.repeat(-(-count // len(period)))[:count]
+
+
+def _checked_bits(name: str, results: list[torch.Tensor], expected: Sequence[torch.Tensor]) -> int:
+    """Returns a checksum of the bits of ``results``, if they are close to ``expected``."""
+    result, reference = torch.cat(results), torch.cat(expected)
+    error = (result - reference).norm() / reference.norm()
+    if not error <= TOLERANCES[torch.bfloat16 if _script == BF16_HOOK else result.dtype]:
+        raise AssertionError(f"{name} has a relative error of {error:.2g}")
+    return zlib.crc32(result.view(torch.uint8).numpy())
 
 
 def init(library: str, script: str = "") -> None:
@@ -143,7 +179,9 @@ def _distribute(
     if worker.hvd:
         return model, worker.hvd.DistributedOptimizer(optimizer, model.named_parameters())
     if dist.is_initialized():
-        return nn.parallel.DistributedDataParallel(model, **ddp_options), optimizer
+        model = nn.parallel.DistributedDataParallel(model, **ddp_options)
+        if _script == BF16_HOOK:  # without NCCL, DDP rejects this hook by its name
+            model.register_comm_hook(None, lambda state, bucket: bf16_compress_hook(state, bucket))  # noqa: PLW0108
     return model, optimizer
 
 
@@ -152,21 +190,20 @@ def prepare_emulated(gradients: Gradients, step_s: float, warmup_steps: int = 0)
     bucket_mb = DDP_BUCKET_MB / gradients.divisor
     module = _SleepingModel(gradients, step_s=0)
     model, optimizer = _distribute(module, _NoUpdate(module.parameters()), bucket_cap_mb=bucket_mb)
+    weights = torch.ones(worker.size)
+    if gradients.has_unequal_parts and _script == WRAPPED:
+        weights = torch.arange(worker.size) + float(SMALLEST_PART)
+        optimizer.set_weight(weights[worker.rank].item())
+    mean = weights @ _periods(gradients.recording) / weights.sum()
 
     def step() -> None:
         optimizer.zero_grad()
         model(torch.zeros(1, requires_grad=True)).sum().backward()
         _update(optimizer)
 
-    def check() -> float:
-        mean = torch.tensor((worker.size + 1) / 2)
-        for index, parameter in enumerate(model.parameters()):
-            values = parameter.grad
-            if gradients.has_embedding and index == 0:
-                values = values[:: USED_ROWS * EMBEDDING_WIDTH]
-            if not torch.allclose(values, mean):
-                raise AssertionError(f"the gradient of parameter {index} is not the average")
-        return mean.item()
+    def check() -> int:
+        results = [parameter.grad for parameter in module.parameters()]
+        return _checked_bits("the average of the gradients", results, module.gradients_from(mean))
 
     for _ in range(warmup_steps):
         step()
@@ -192,17 +229,23 @@ def prepare_real(workload: models.Workload, backend: str = "") -> None:
     _steps[:] = step, lambda: sum(x.detach().double().sum().item() for x in model.parameters())
 
 
-def prepare_allreduce(nbytes: int) -> None:
-    """Selects a step that consists of one blocking allreduce in place."""
-    tensor, _ = collectives.buffers("allreduce", nbytes)
+def prepare_average(recording: str, nbytes: int) -> None:
+    """Selects a blocking allreduce of recorded gradients in place. Gloo only adds them."""
+    periods = _periods(recording)
+    source = _repeated(periods[worker.rank], nbytes // periods.element_size())
+    tensor = source.clone()
     if worker.hvd:
-        call = collectives.hvd_call("allreduce", tensor)
+        step, result = partial(worker.hvd.allreduce_, tensor), periods.float().mean(0)
     else:
-        call = collectives.dist_call("all_reduce", tensor, tensor, dist.group.WORLD)
-    _steps[:] = collectives.checked("allreduce", call, tensor, tensor), lambda: tensor.sum().item()
+        step, result = partial(dist.all_reduce, tensor), periods.float().sum(0)
+
+    def check() -> int:
+        return _checked_bits("the allreduce", [tensor], [_repeated(result, len(tensor))])
+
+    _steps[:] = step, check, partial(tensor.copy_, source)
 
 
-def prepare_sum(nbytes: int, background_tensors: int, poll_interval_s: float) -> None:
+def prepare_sum(nbytes: int, background_tensors: int = 0, poll_interval_s: float = 0) -> None:
     """Selects a sum in place, whose result ``checksum`` checks if ``reset`` has preceded it.
 
     Args:
@@ -228,12 +271,8 @@ def prepare_sum(nbytes: int, background_tensors: int, poll_interval_s: float) ->
                 time.sleep(poll_interval_s)
             wait(handle)
 
-    def check() -> float:
-        if not torch.equal(tensor, expected):
-            raise AssertionError(f"allreduce of {nbytes} bytes returned a wrong result")
-        return tensor[0].item()
-
     step = in_background if background_tensors else blocking
+    check = partial(_checked_bits, "the allreduce", [tensor], [expected])
     _steps[:] = step, check, partial(tensor.copy_, source)
 
 

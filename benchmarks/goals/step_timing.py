@@ -165,6 +165,7 @@ def start_jobs(
 
 
 def _run_step(job: Ranks, pause_s: float) -> list[scaling_steps.Sample]:
+    job.call(scaling_steps.reset)
     return job.call(scaling_steps.run_at, time.monotonic() + pause_s)
 
 

@@ -10,6 +10,7 @@ import importlib
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from importlib import metadata
 from multiprocessing.connection import Client
 from typing import Any
@@ -17,10 +18,21 @@ from typing import Any
 from benchmarks.cluster.ranks import serve
 
 Call = Callable[[], object]
+# Each sum in place multiplies the values by the number of ranks. On up to 8, they stay finite.
+CALLS_PER_RESET = 40
+
+
+@dataclass(frozen=True)
+class InPlaceCall:
+    """A call that overwrites its input, and the untimed function that restores that input."""
+
+    run: Call
+    reset: Call
+
 
 rank, size = 0, 1
 hvd: Any = None  # hora.torch or horovod.torch, after init()
-prepared: list[Call] = []  # the calls of the current row
+prepared: list[InPlaceCall] = []  # the calls of the current row
 barrier: Call = lambda: None  # noqa: E731 - init() replaces it
 
 
@@ -47,22 +59,37 @@ def describe_hora() -> str:
     return f"{hora.__version__} in {hora.__path__[0]}, with PyTorch {metadata.version('torch')}"
 
 
-def prepare(make_call: Callable[..., Call], *args: Any) -> int:
+def prepare(make_call: Callable[..., Call | InPlaceCall], *args: Any) -> int:
     """Creates a call, which checks its result once, and returns its index in ``prepared``."""
-    prepared.append(make_call(*args))
+    call = make_call(*args)
+    prepared.append(call if isinstance(call, InPlaceCall) else InPlaceCall(call, lambda: None))
     return len(prepared) - 1
 
 
 def time_calls(index: int, count: int) -> float:
     """Returns the seconds per call of ``count`` consecutive calls, after a warmup."""
     call = prepared[index]
+    call.reset()
     barrier()
-    for _ in range(1 + count // 5):
-        call()
-    start = time.perf_counter()
-    for _ in range(count):
-        call()
-    return (time.perf_counter() - start) / count
+    warmup = 1 + count // 5
+    _seconds_of(call, 0, warmup)
+    return _seconds_of(call, warmup, warmup + count) / count
+
+
+def _seconds_of(call: InPlaceCall, first: int, end: int) -> float:
+    """Returns the time of the calls with these numbers, without that of the resets among them."""
+    run = call.run
+    seconds = 0.0
+    while first < end:
+        if first and first % CALLS_PER_RESET == 0:
+            call.reset()
+        calls = min(end - first, CALLS_PER_RESET - first % CALLS_PER_RESET)
+        start = time.perf_counter()
+        for _ in range(calls):
+            run()
+        seconds += time.perf_counter() - start
+        first += calls
+    return seconds
 
 
 def idle_percent(seconds: float) -> float:

@@ -14,8 +14,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from benchmarks.goals import collectives
 from benchmarks.goals.process_groups import process_group
-from benchmarks.goals.worker import Call
+from benchmarks.goals.worker import Call, InPlaceCall
 from benchmarks.gpu.resnet import resnet50
 
 # The operations whose launch is timed. With one rank, NCCL starts no communication kernel except
@@ -62,7 +63,8 @@ def launch_seconds(operation: str, nbytes: int, samples: int) -> dict[str, float
 
     ``wait`` returns after the launch, because it blocks the current stream and not the host.
     """
-    tensor = torch.ones(nbytes // 4, device=select_device())
+    source = torch.randn(nbytes // 4, device=select_device())
+    tensor = source.clone()
     times = []
     for _ in range(samples + samples // 10):
         synchronize()
@@ -71,7 +73,7 @@ def launch_seconds(operation: str, nbytes: int, samples: int) -> dict[str, float
         submitted = time.perf_counter()
         handle.wait()
         times.append((submitted - start, time.perf_counter() - start))
-    if not tensor.abs().eq(1).all():
+    if not torch.equal(tensor.abs(), source.abs()):
         raise AssertionError(f"{operation} of {nbytes} bytes returned a wrong result")
     submit, launch = zip(*times[-samples:], strict=True)
     medians = {"submit": statistics.median(submit), "launch": statistics.median(launch)}
@@ -102,9 +104,10 @@ def resnet_steps(is_distributed: bool, steps: int, batch: int, pixels: int) -> C
     return train
 
 
-def staged_allreduce(library: str, nbytes: int) -> Call:
+def staged_allreduce(library: str, nbytes: int) -> InPlaceCall:
     """Returns an allreduce of "hora" or "Gloo" that lasts until its result is ready."""
-    tensor = torch.full((nbytes // 4,), hvd.rank() + 1.0, device=select_device())
+    source = collectives.input_of(hvd.rank(), nbytes // 4).to(select_device())
+    tensor = source.clone()
     reduce = {
         "hora": partial(hvd.allreduce_, op=hvd.Sum, name="staged"),
         "Gloo": partial(dist.all_reduce, group=process_group("gloo")),
@@ -114,7 +117,10 @@ def staged_allreduce(library: str, nbytes: int) -> Call:
         reduce(tensor)
         synchronize()
 
+    def reset() -> None:
+        tensor.copy_(source)
+        synchronize()
+
     call()
-    if not tensor.eq(hvd.size() * (hvd.size() + 1) // 2).all():
-        raise AssertionError(f"allreduce of {nbytes} bytes returned a wrong result")
-    return call  # repeated sums become infinite; zeros would be omitted by the transport
+    collectives.check("allreduce", source, tensor.cpu())
+    return InPlaceCall(call, reset)

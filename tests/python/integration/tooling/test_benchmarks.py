@@ -114,7 +114,8 @@ def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypat
     (traffic,) = (row.values for row in tables["step-traffic"].values())
     assert not bench.has_failed
     assert traffic.keys() == {*compared(bench), *EARLIER.values()} - {"Horovod"}
-    assert all(1.1 < each < 2 for each in traffic.values())  # 1.5 times the gradients' 0.8 MB
+    # A rank sends 1.5 times the gradients' 0.8 MB. Packing saves less than a fifth of that.
+    assert all(0.96 < each < 2 for each in traffic.values())
 
 
 def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):

@@ -536,12 +536,22 @@ def test_efficiency_is_relative_to_the_step_of_the_same_pytorch(step_seconds):
 
 def test_emulated_step_that_does_not_average_gradients_fails_its_check(monkeypatch):
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: False)
-    scaling_steps.prepare_emulated(scaling_steps.Gradients("model", [[768 * 32], [8]], 1, True), 0)
-    scaling_steps._steps[0]()
-    assert scaling_steps.checksum() == 1
+    gradients = scaling_steps.Gradients("model", [[768 * 32], [8]], 1, True)
+    scaling_steps.prepare_emulated(gradients, 0, warmup_steps=1)
+    scaling_steps.checksum()
     monkeypatch.setattr(worker, "size", 2)
-    with pytest.raises(AssertionError, match="parameter 0 is not the average"):
+    scaling_steps.prepare_emulated(gradients, 0, warmup_steps=1)
+    with pytest.raises(AssertionError, match="average of the gradients has a relative error"):
         scaling_steps.checksum()
+
+
+def test_emulated_gradients_are_normal_values_except_in_the_unused_rows_of_an_embedding():
+    gradients = scaling_steps.Gradients("model", [[768 * 32], [4096]], 1, True)
+    model = scaling_steps._SleepingModel(gradients, 0)
+    model(torch.zeros(1, requires_grad=True)).sum().backward()
+    embedding, dense = (parameter.grad for parameter in model.parameters())
+    assert embedding.view(32, 768).any(1).nonzero().flatten().tolist() == [0, 16]
+    assert len(dense.unique()) > 4000 and dense.std().item() == pytest.approx(1, abs=0.05)
 
 
 def test_suspended_ranks_run_only_during_calls():
@@ -606,20 +616,28 @@ def test_allreduce_that_does_nothing_fails_its_check(monkeypatch):
 
 
 @pytest.mark.parametrize("op", ["allreduce", "broadcast", "allgather", "reducescatter", "alltoall"])
-def test_timed_collectives_send_no_zeros(monkeypatch, op):
-    monkeypatch.setattr(worker, "size", 2)
+def test_timed_collectives_send_finite_random_values(monkeypatch, op):
+    monkeypatch.setattr(worker, "size", 8)
+    monkeypatch.setattr(worker, "prepared", [])
     monkeypatch.setattr(collectives, "check", lambda *_: None)
-    source, output = collectives.buffers(op, 256)
+    source, output = collectives.buffers(op, 1024)
     inputs = []
 
     def call():
         inputs.append(source.clone())
-        output.add_(output)
+        output.mul_(8 if op == "allreduce" else 1)
 
-    timed = collectives.checked(op, call, source, output)
-    for _ in range(200):
-        timed()
-    assert torch.stack(inputs).all()
+    worker.time_calls(worker.prepare(collectives.checked, op, call, source, output), 200)
+    assert len(inputs) == 1 + 41 + 200  # the check, the warmup and the timed calls
+    assert all(each.isfinite().all() and len(each.unique()) == len(each) for each in inputs)
+
+
+def test_time_of_a_call_excludes_the_reset_of_its_input(monkeypatch):
+    durations = []
+    monkeypatch.setattr(worker, "time", mock.Mock(perf_counter=lambda: sum(durations)))
+    call = worker.InPlaceCall(lambda: durations.append(2), lambda: durations.append(1000))
+    monkeypatch.setattr(worker, "prepared", [call])
+    assert worker.time_calls(0, 100) == 2 and durations.count(1000) == 4
 
 
 def test_gradients_of_the_codec_benchmark_have_no_rows_of_zeros(monkeypatch):
