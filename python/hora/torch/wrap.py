@@ -105,7 +105,9 @@ def wrap_optimizer(
     if process_set.size() != 1 and any(isinstance(m, nn.SyncBatchNorm) for m in model.modules()):
         # The script may still convert or freeze the layers, or create the process group. The
         # generator therefore searches the model only in the first step.
-        passes.first_step_check = partial(warn_of_local_layers, WeakModel(model).named_modules())
+        parts = WeakModel(model).parts()
+        modules = (each for path, part in parts for each in part.named_modules(prefix=path))
+        passes.first_step_check = partial(warn_of_local_layers, modules)
     wrapped._step_guard.require_use(wrapped._reducer.hooked_parameters)
     return wrapped
 

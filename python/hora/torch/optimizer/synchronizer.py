@@ -37,7 +37,7 @@ class Synchronizer:
         is_running: A vote or a reduction is running, which a signal handler must not repeat.
         is_skipped: The script is inside ``skip_synchronize()``.
         is_guarded: The groups hold ``GuardedParameters``.
-        has_new_parameters: Parameters were added or replaced since the owner has cleared this flag.
+        new_ids: The IDs of the parameters added or put in place since the owner has cleared them.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Synchronizer:
         self.is_running = False
         self.is_skipped = False
         self.is_guarded = False
-        self.has_new_parameters = False
+        self.new_ids: set[int] = set()
         self._verified_in = -1  # the reset_count at which the ranks' parameters were last verified
         self._replica_check: ReplicaCheck | None = None  # set by the verification
         self._views_in = _verified.reset_count  # the group that the gradient views belong to
@@ -263,12 +263,12 @@ class Synchronizer:
         replaced = []
         for index, parameter in enumerate(previous):
             if id(parameter) not in current_ids and (new or parameter.requires_grad):
-                reducer.replace(index, new.pop(0) if new else torch.empty(0))
+                reducer.replace(index, successor := new.pop(0) if new else torch.empty(0))
+                self.new_ids.add(id(successor))
                 replaced.append(index)
         if replaced:
             reducer.claim()
             self._strategy.parameters_exchanged(replaced)
-            self.has_new_parameters = True
         if new:
             self.add_parameters([f"added.{len(previous) + i}" for i in range(len(new))], new)
 
@@ -279,4 +279,4 @@ class Synchronizer:
             self.reducer.add(name, parameter)
         self._strategy.parameters_added(range(before, before + len(names)))
         self.reducer.claim()
-        self.has_new_parameters = True
+        self.new_ids.update(map(id, parameters))

@@ -423,6 +423,21 @@ def test_ranks_may_free_a_layer_at_different_times(hvd):
     check_training(hvd, model, optimizer)
 
 
+@pytest.mark.parametrize("keeps", ["the head", "a changed head", "the container"])
+def test_new_head_is_found_whatever_rank_0_keeps_of_a_temporary_container(hvd, keeps):
+    body, head = make_model(), make_model()
+    container = nn.ModuleList([body, head])
+    optimizer = wrap(hvd, container)
+    check_training(hvd, nn.Sequential(body, head), optimizer)
+    if keeps == "a changed head":
+        head[1] = nn.Identity()
+    _kept = None if hvd.rank() else container if keeps == "the container" else head
+    del container, head
+    body.append(nn.BatchNorm1d(3))
+    optimizer.add_param_group({"params": body[-1].parameters()})
+    check_training(hvd, body, optimizer)
+
+
 @pytest.mark.parametrize("is_option", [False, True], ids=["layers", "option"])
 def test_ranks_with_different_statistics_raise(hvd, is_option):
     model = make_model(nn.Sequential(nn.BatchNorm1d(3), nn.BatchNorm1d(3)))

@@ -120,7 +120,7 @@ class BackwardPasses:
     def attach(self, synchronizer: Synchronizer) -> None:
         """Reduces with ``synchronizer`` after the passes of the calling thread."""
         if self in _threads:
-            synchronizer.has_new_parameters |= self.synchronizer.has_new_parameters
+            synchronizer.new_ids |= self.synchronizer.new_ids
         self.synchronizer = synchronizer
         self.reducer = synchronizer.reducer
         patch_backward(_run_backward)
@@ -215,9 +215,9 @@ class BackwardPasses:
     def reduce_in_call(self, place: Place, for_step: bool) -> None:
         """Blocks until all ranks have ended their passes and reached ``place``."""
         self.synchronizer.track_parameters()  # as a pass does, so that all ranks find new layers
-        if self.synchronizer.has_new_parameters:
-            self.synchronizer.has_new_parameters = False
-            self.statistics.search_again()
+        if self.synchronizer.new_ids:
+            self.statistics.search(self.synchronizer.new_ids)
+            self.synchronizer.new_ids.clear()
         rounds.reduce_in_call(self, place, for_step)
         if place >= Place.SCALER:  # the gradients are being applied
             self.count = 0

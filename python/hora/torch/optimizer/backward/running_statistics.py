@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import chain, compress, repeat
-from operator import attrgetter, is_, itemgetter
+from operator import attrgetter, is_
 from typing import Any
 
 import torch
@@ -46,16 +47,14 @@ class RunningStatistics:
     modules weakly, and drops a layer's dictionary when the layer is freed.
 
     Attributes:
-        layers: The buffers of each layer, in an order that is the same on all ranks.
         is_stale: The exchange in flight belongs to a call that has raised.
     """
 
     def __init__(self, layers: list[Buffers]) -> None:
-        self.layers = layers
+        self._layers: dict[Any, Buffers] = dict(enumerate(layers))  # by path, except in a copy
         self.is_stale = False
         self._model: WeakModel | None = None  # a copy of the optimizer knows only the layers
-        self._references: list[weakref.ref[nn.Module]] = []  # their callbacks release the layers
-        self._must_search = False
+        self._references: dict[str, weakref.ref[nn.Module]] = {}  # their callbacks release layers
         self._forms: list[Any] = []
         self._packs: list[_Pack] = []
         self._in_flight: list[_Started] = []
@@ -66,12 +65,26 @@ class RunningStatistics:
         """Returns the statistics of the layers that the model has now."""
         statistics = cls([])
         statistics._model = WeakModel(model)
-        statistics._search()
+        statistics.search(set())
         return statistics
 
-    def search_again(self) -> None:
-        """Makes the next exchange look for new layers. All ranks call it in the same step."""
-        self._must_search = True
+    @property
+    def layers(self) -> list[Buffers]:
+        """The buffers of each layer, in an order that is the same on all ranks."""
+        return list(map(self._layers.__getitem__, sorted(self._layers)))
+
+    def search(self, new_ids: set[int]) -> None:
+        """Finds the layers again. All ranks call it in the same step, with their new parameters."""
+        for root, part in self._model.parts() if self._model else ():
+            if root and new_ids.isdisjoint(map(id, part.parameters())):
+                continue  # other ranks may have freed this part, so its layers stay as they are
+            for path in [x for x in self._layers if not root or f"{x}.".startswith(f"{root}.")]:
+                del self._references[path], self._layers[path]
+            for path, module in part.named_modules(prefix=root, remove_duplicate=False):
+                if (buffers := _buffers_of(module)) is not None:
+                    self._layers[path] = buffers
+                    release = partial(_release, self._layers, path, sys.is_finalizing)
+                    self._references[path] = weakref.ref(module, release)
 
     def begin_call(self) -> None:
         """Marks an exchange that an earlier call has left in flight, because it has raised."""
@@ -110,25 +123,12 @@ class RunningStatistics:
         """Averages the statistics in an exchange of its own. Collective."""
         _store(self._submit("current running statistics", reducer, process_set))
 
-    def _search(self) -> None:
-        self._must_search = False
-        if self._model is None:
-            return
-        self.layers, self._references = [], []
-        for _, module in sorted(self._model.named_modules(), key=itemgetter(0)):
-            if (buffers := _buffers_of(module)) is not None:
-                release = partial(_release, self.layers, len(self.layers))
-                self._references.append(weakref.ref(module, release))
-                self.layers.append(buffers)
-
     def _submit(
         self, name: str, reducer: GradientReducer, process_set: ProcessSet
     ) -> list[_Started]:
-        if self._must_search:
-            self._search()
-        if not self.layers or process_set.size() == 1:
+        if not (layers := self.layers) or process_set.size() == 1:
             return []
-        by_name = (map(dict.get, self.layers, repeat(key)) for key in _NAMES)
+        by_name = (map(dict.get, layers, repeat(key)) for key in _NAMES)
         buffers: list[Any] = list(chain.from_iterable(by_name))
         # The exact type excludes None and the buffers of a lazy layer that has not run yet.
         tensors = list(compress(buffers, map(is_, map(type, buffers), repeat(torch.Tensor))))
@@ -242,11 +242,12 @@ def _buffers_of(module: nn.Module) -> Buffers | None:
     return None
 
 
-def _release(layers: list[Buffers], index: int, _reference: object) -> None:
+def _release(layers: dict[Any, Buffers], path: str, at_exit: Callable[[], bool], _: Any) -> None:
     """Drops the buffers of a freed layer, and keeps only the memory of its statistics.
 
     The layer stays in the exchange, because the other ranks may free it at another time, and
     because a layer that has replaced it may share that memory.
     """
-    buffers = ((name, layers[index].get(name)) for name in _NAMES)
-    layers[index] = {name: each.data for name, each in buffers if type(each) is torch.Tensor}
+    if not at_exit():  # Python may have cleared this module
+        buffers = ((name, layers[path].get(name)) for name in _NAMES)
+        layers[path] = {name: each.data for name, each in buffers if type(each) is torch.Tensor}

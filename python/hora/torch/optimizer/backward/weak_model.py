@@ -9,19 +9,15 @@ from torch import nn
 
 
 class WeakModel:
-    """Finds the present modules of a model, or of its remaining parts once it has been freed.
-
-    The parts matter because the model may be a temporary container, as in ``ModuleList([a, b])``.
-    """
+    """Finds a model, or its remaining parts if it was temporary, such as ``ModuleList([a, b])``."""
 
     def __init__(self, model: nn.Module) -> None:
         self._modules = WeakValueDictionary(model.named_modules())  # parents precede children
 
-    def named_modules(self) -> Iterator[tuple[str, nn.Module]]:
-        """Yields each module with its path in the model."""
-        seen: set[nn.Module] = set()
-        prefix = None  # of the paths below the last module that was searched
+    def parts(self) -> Iterator[tuple[str, nn.Module]]:
+        """Yields the outermost modules that are alive, with their paths in the model."""
+        prefix = None  # of the paths below the last part
         for path, module in list(self._modules.items()):
             if prefix is None or not path.startswith(prefix):
                 prefix = f"{path}." if path else ""
-                yield from module.named_modules(seen, path)
+                yield path, module
