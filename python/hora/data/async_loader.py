@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import weakref
 from collections import deque
@@ -121,6 +122,9 @@ class _Prefetcher:
     Thread-safe. ``take`` blocks until a batch is available, the pass ends, or ``stop`` is called.
     """
 
+    # At exit, the thread no longer runs and may hold the lock, and the module may be cleared.
+    _is_finalizing = staticmethod(sys.is_finalizing)
+
     def __init__(self, batches: Iterable[Any], capacity: int, verbose: bool) -> None:
         self._batches = batches
         self._capacity = capacity
@@ -146,6 +150,8 @@ class _Prefetcher:
         return _END
 
     def stop(self) -> None:
+        if self._is_finalizing():
+            return
         _prefetchers.discard(self)
         with self._changed:
             self._stopped = True
@@ -154,7 +160,7 @@ class _Prefetcher:
 
     def close(self, timeout: float = 10.0) -> None:
         self.stop()
-        if self._thread is not threading.current_thread():
+        if not self._is_finalizing() and self._thread is not threading.current_thread():
             self._thread.join(timeout)
             if self._thread.is_alive():
                 _logger.warning(

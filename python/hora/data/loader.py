@@ -180,6 +180,7 @@ class DistributedDataLoader(DataLoader[T_co]):
         # A peek and a training step read equally far if a resumed epoch has only one batch left.
         collectives = count_global_collectives() if first and length == 1 else None
         self._check_start(length)
+        is_finalizing = sys.is_finalizing  # Python may clear the module before it closes the pass
         try:
             for count, batch in enumerate(self._batches(), 1):
                 if count == 2:
@@ -192,6 +193,8 @@ class DistributedDataLoader(DataLoader[T_co]):
                 position = epoch, first, order.processed_num
                 yield batch
         except GeneratorExit:
+            if is_finalizing():
+                raise
             is_peek = not has_advanced and states == self._states
             if collectives is not None:
                 is_peek = is_peek and count_global_collectives() == collectives

@@ -251,9 +251,10 @@ class Communicator:
             rank = self._spec.ranks[self._spec.rank]
             _core.abort_group(self.number, f"rank {rank} {event}", is_exit)
 
-    def __del__(self) -> None:
-        """Leaves the group when the process group is garbage collected."""
-        self.leave()
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """Leaves the group when it is garbage collected. At exit, ``_leave_all`` has done that."""
+        if not is_finalizing():
+            self.leave()
 
 
 def _form_job(spec: GroupSpec) -> tuple[int, Job]:

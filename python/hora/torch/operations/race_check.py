@@ -7,7 +7,9 @@ In this mode the engine works on copies, so a script cannot make it write to fre
 from __future__ import annotations
 
 import os
+import sys
 import threading
+from collections.abc import Callable
 from typing import Any
 from weakref import WeakSet
 
@@ -117,8 +119,8 @@ class _CheckedHandle(Handle[Any]):
             _in_use.difference_update(borrows)
         return borrows
 
-    def __del__(self) -> None:
-        if self._borrows and self._in_place is not None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if self._borrows and self._in_place is not None and not is_finalizing():
             message = f"'{self.name}' was never waited for, so its tensor does not get the result"
             warn(f"HORA_CHECK_TENSORS: {message}", RuntimeWarning)
 
