@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -27,6 +28,19 @@ def test_checkpoint_of_rank_0_is_loaded_on_the_own_gpu(hvd, tmp_path, map_locati
     loaded = hvd.load_from_primary(tmp_path / "model.pt", map_location)
     assert loaded.device == (torch.device("cpu") if map_location == "cpu" else hvd.device())
     assert loaded.tolist() == [1.0] * 3
+
+
+@pytest.mark.parametrize("map_location", ["cuda", torch.device("cuda:0")], ids=str)
+def test_safetensors_file_of_rank_0_is_loaded_on_the_own_gpu(hvd, tmp_path, map_location):
+    path = tmp_path / "model.safetensors"
+    pytest.importorskip("safetensors.torch").save_file({"weight": torch.ones(3)}, path)
+    try:
+        torch.load(path)
+    except pickle.UnpicklingError:
+        pytest.skip("this PyTorch does not load safetensors files")
+    by_position = hvd.load_from_primary(path, map_location)
+    by_name = hvd.load_from_primary(path, map_location=map_location)
+    assert by_position["weight"].device == by_name["weight"].device == hvd.device()
 
 
 def test_sparse_buffer_is_broadcast_on_the_gpu(hvd):

@@ -25,6 +25,9 @@ _POLL_INTERVAL_S = 0.1
 _REQUEST_TIMEOUT_S = 2.0
 _VALUE_TTL_S = 30 * 86400.0  # the values end with their group
 _OUTSIDE = [-1] * 3  # the numbers of a rank that is not in an elastic call
+_NEEDS_FILE = [-2] * 3  # those of such a rank in load_from_primary
+
+_file_servers: list[Callable[[], None]] = []
 
 
 class Setup(NamedTuple):
@@ -45,7 +48,9 @@ def gather_on_arrival(numbers: Sequence[int], setup: Setup | None) -> list[list[
         handle, wait = _start_arrival(numbers)
         has_run_callbacks = setup is not None and _match_setup(handle, setup, attempt)
         try:
-            if _OUTSIDE not in (gathered := wait()):
+            if _NEEDS_FILE in (gathered := wait()):
+                _file_servers[-1]()
+            elif _OUTSIDE not in gathered:
                 return gathered
         except MismatchError:  # a new process has called join(), which fails an allgather
             if setup is None:
@@ -61,6 +66,17 @@ def are_all_outside() -> bool:
     """Returns whether all ranks make this call. The others answer it in ``gather_on_arrival``."""
     _, wait = _start_arrival(_OUTSIDE)
     return all(numbers == _OUTSIDE for numbers in wait())
+
+
+def request_file() -> bool:
+    """Works like ``are_all_outside``, but the ranks in an elastic call then run the file server."""
+    _, wait = _start_arrival(_NEEDS_FILE)
+    return all(numbers == _NEEDS_FILE for numbers in wait())
+
+
+def set_file_server(serve: Callable[[], None]) -> None:
+    """Sets the function with which this rank matches a new process's ``load_from_primary``."""
+    _file_servers[:] = [serve]
 
 
 def _start_arrival(numbers: Sequence[int]) -> tuple[_core.Handle, Callable[[], list[list[int]]]]:

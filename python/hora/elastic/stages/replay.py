@@ -57,7 +57,7 @@ class Stages:
     Attributes:
         is_nested: Whether the current call is inside another one, whose stage it belongs to.
         is_stale: Whether the state lacks the result of an earlier stage until it is synchronized.
-        has_optional_broadcasts: Whether a new process waits for an answer in ``run_if_together``.
+        has_optional_broadcasts: Whether a new process waits for an answer in its setup code.
     """
 
     def __init__(self) -> None:
@@ -79,6 +79,11 @@ class Stages:
     def index(self) -> int:
         """The number of the current stage, from 0."""
         return self._call.stage
+
+    @property
+    def is_in_setup(self) -> bool:
+        """Whether this code is outside of all elastic calls, and a new process may run it."""
+        return not self._depth and detect.session.may_replace_ranks()
 
     @contextmanager
     def enter(self, state: object, signature: str) -> Iterator[None]:
@@ -111,7 +116,7 @@ class Stages:
 
         That is the case in a new process, for which the other ranks already wait in that call.
         """
-        if self._depth or not detect.session.may_replace_ranks():
+        if not self.is_in_setup:
             broadcast()
         elif process_set != global_process_set:  # the ranks outside the set would not answer
             if not detect.is_elastic():

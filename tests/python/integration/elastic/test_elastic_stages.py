@@ -72,6 +72,24 @@ def test_code_between_stages_sees_the_state_of_its_stage(tmp_path, killed):
     assert "Warning" not in job.output
 
 
+@pytest.mark.parametrize("killed", ["1.1.1 0.2.1", "1.setup"])
+def test_new_process_repeats_load_from_primary_outside_of_the_elastic_calls(tmp_path, killed):
+    text = """
+def load(value):
+    torch.save(value, path := f"{folder}/{value}.{hvd.rank()}.pt")
+    return hvd.load_from_primary(path if hvd.is_primary() else None)
+
+torch.save(1, file := io.BytesIO())
+file.seek(0)
+reach("setup")
+seen = [hvd.load_from_primary(file), load(2), load(3)]
+seen += [train(make(), 2), load(4), train(make(), 2, rate=2)]
+report(seen)
+"""
+    job = run(tmp_path, text, *killed.split(), start="import io\n")
+    check(tmp_path, job, [1, 2, 3, 2, 4, 4])
+
+
 def test_rank_that_dies_while_another_returns_keeps_its_own_values(tmp_path):
     text = """
 @hvd.elastic.run

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import io
 import os
 import pickle
 import random
+import re
 import stat
 import warnings
+from pathlib import Path
 
 import numpy
 import pytest
@@ -56,9 +59,61 @@ def test_save_takes_the_arguments_of_torch_save(hvd, folder):
 
 
 @pytest.mark.parametrize("files", [{}, {"f": "a", "path": "b"}])
-def test_save_needs_exactly_one_file(hvd, files):
+def test_save_needs_exactly_one_file_on_rank_0_only(hvd, files):
+    if hvd.rank() > 0:
+        assert hvd.save_on_primary(None, **files) is False
+        return
     with pytest.raises(TypeError, match="give the file exactly once"):
         hvd.save_on_primary(1, **files)
+
+
+def failing(number):
+    def fail(*_):
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+@pytest.mark.parametrize("unsupported", ["", "replace", "replace fsync fchmod fchown"])
+def test_save_keeps_the_mode_and_needs_no_call_that_torch_save_does_not(
+    hvd, folder, monkeypatch, unsupported
+):
+    torch.save(1, path := folder / "model.pt")
+    path.chmod(0o640)
+    for name in unsupported.split():
+        monkeypatch.setattr(os, name, failing(errno.ENOSYS))
+    if hvd.save_on_primary(2, path) and hvd.save_on_primary(3, folder / "new.pt"):
+        saved = {each.name: torch.load(each) for each in folder.iterdir()}
+        assert saved == {"model.pt": 2, "new.pt": 3}
+    assert stat.S_IMODE(path.stat().st_mode) == 0o640
+
+
+def test_failed_write_in_place_keeps_the_complete_file(hvd, folder, monkeypatch):
+    torch.save(1, path := folder / "model.pt")
+    monkeypatch.setattr(os, "replace", failing(errno.EBUSY))
+    monkeypatch.setattr("shutil.copyfileobj", failing(errno.ENOSPC))
+    if hvd.rank() == 0:
+        with pytest.raises(OSError, match="No space left") as caught:
+            hvd.save_on_primary(2, path)
+        (kept,) = set(folder.iterdir()) - {path}
+        assert f"remains at '{kept}'" in str(caught.value)
+        assert torch.load(kept) == 2
+
+
+@pytest.mark.parametrize("is_link", [False, True], ids=["descriptor", "link like stdout"])
+def test_save_writes_a_file_whose_directory_is_not_writable(hvd, folder, is_link):
+    with open(folder / "model.pt", "wb") as file:
+        path = f"/proc/self/fd/{file.fileno()}"
+        (folder / "stdout").symlink_to(path)
+        if hvd.save_on_primary(2, folder / "stdout" if is_link else path):
+            assert torch.load(file.name) == 2
+
+
+def test_save_resolves_a_path_as_the_kernel_does(hvd, folder):
+    (folder / "runs" / "7").mkdir(parents=True)
+    (folder / "latest").symlink_to("runs/7")
+    if hvd.save_on_primary(2, folder / "latest/../best.pt"):
+        assert torch.load(folder / "runs/best.pt") == 2
 
 
 def test_open_file_is_written_on_rank_0_and_warns_on_other_ranks(hvd, folder):
@@ -93,6 +148,55 @@ def test_every_rank_loads_what_was_saved_last(hvd, folder):
     assert torch.equal(saved["weights"], torch.full((300_000,), 2))
     assert saved["tied"].data_ptr() == saved["weights"][1:].data_ptr()
     assert hvd.load_from_primary(f=folder / "best.pt", map_location="meta")["weights"].is_meta
+
+
+@pytest.mark.parametrize("is_zip", [True, False], ids=["zip", "legacy"])
+def test_ranks_may_read_different_parts_of_a_file(hvd, folder, is_zip):
+    saved = list(torch.arange(600_000.0).split([1, 299_999, 300_000]))
+    saved = [each.clone() for each in saved]
+    hvd.save_on_primary(saved, folder / "model.pt", _use_new_zipfile_serialization=is_zip)
+    for reader in range(2):
+        if hvd.rank() == reader:
+            torch.testing.assert_close(hvd.load_from_primary(folder / "model.pt"), saved)
+        else:
+            with pytest.raises(ZeroDivisionError):
+                hvd.load_from_primary(folder / "model.pt", lambda *_: 1 / 0)
+
+
+def test_load_needs_little_more_memory_than_the_tensors(hvd, folder):
+    def kilobytes(field):
+        return int(re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[1])
+
+    hvd.save_on_primary([torch.ones(10 << 20), torch.ones(10 << 20)], folder / "model.pt")
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    before = kilobytes("VmRSS")
+    hvd.load_from_primary(folder / "model.pt")
+    assert kilobytes("VmHWM") - before < 1.25 * 80 * 1024
+
+
+def test_every_rank_raises_an_error_in_the_middle_of_the_file(hvd):
+    class Damaged(io.BytesIO):
+        def read(self, size):
+            return failing(errno.EIO)() if 1 << 20 <= self.tell() < 2 << 20 else super().read(size)
+
+    torch.save(torch.ones(1 << 20), file := Damaged())
+    file.seek(0)
+    with pytest.raises(OSError, match="Input/output error"):
+        hvd.load_from_primary(file)
+
+
+def test_load_reads_a_pipe(hvd):
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as reader:
+        with open(write_end, "wb") as writer:
+            torch.save(7, writer)
+        assert hvd.load_from_primary(reader) == 7
+
+
+def test_collectives_of_a_load_carry_its_name(hvd, engine, folder):
+    hvd.save_on_primary(1, folder / "model.pt")
+    hvd.load_from_primary(folder / "model.pt")
+    assert {name.partition(".")[0] for name in engine.names} == {"load_from_primary"}
 
 
 def test_weights_only_applies_on_every_rank(hvd, folder):
