@@ -67,6 +67,22 @@ def test_sum_and_mean_of_a_wrapped_loader_do_not_wait(hvd, simulator):
     assert [(a.item(), b.item()) for a, b in results] == [(5, 3.5), (5, 3.5), (2, 2), (1, 4)]
 
 
+def test_results_with_a_gradient_and_a_count_do_not_wait(hvd, simulator):
+    def backward_of(values):
+        outputs, mask = model(values)[:, 0], values[:, 0] > 5
+        mean = loader.mean((outputs * mask).sum() / mask.sum(), mask.sum(), with_grad=True)
+        loss = mean + loader.sum(outputs.sum(), with_grad=True)
+        gradients.append(torch.autograd.grad(loss, model.weight)[0])
+
+    model, gradients = torch.nn.Linear(1, 1, device="cuda"), []
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+    loader = torch.utils.data.DataLoader(torch.arange(8.0)[:, None], batch_sampler=[range(8)] * 3)
+    loader = hvd.wrap_loader(loader, optimizer)
+    waits = [count_waits(simulator, backward_of, batch.cuda()) for batch in loader]
+    assert waits[1:] == [0, 0]
+    assert hvd.allreduce(gradients[-1]).item() == 6.5 + 28
+
+
 # What each loop does between backward() and step().
 LOOPS = {
     "zeroed results": zero_after_synchronize,

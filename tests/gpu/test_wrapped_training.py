@@ -8,7 +8,7 @@ import warnings
 import pytest
 import torch
 from hora.torch.loader.draw_check import DrawCheck
-from support.training import converted_script, steady_steps, wrapped_loops
+from support.training import converted_script, steady_steps, whole_batch_losses, wrapped_loops
 from support.training.training_loops import COUNT
 
 
@@ -30,6 +30,24 @@ def test_steady_step_has_one_vote_per_call_and_runs_no_python_code_per_gradient(
 def test_converted_script_reaches_the_weights_of_the_original(hvd):
     expected = converted_script.train(False, "cuda")
     assert converted_script.train(True, "cuda") == pytest.approx(expected, abs=1e-7)
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.filterwarnings("ignore:wrap_loader. the batch size")
+def test_random_losses_of_the_whole_batch_have_the_gradients_of_one_process(hvd):
+    for seed in range(len(whole_batch_losses.LOSSES)):
+        whole_batch_losses.check_seed(seed, "cuda")
+
+
+@pytest.mark.ranks(2)
+def test_numbers_on_the_host_combine_with_tensors_on_gpus(hvd):
+    loader = hvd.wrap_loader(torch.utils.data.DataLoader(range(hvd.size()), hvd.size()))
+    for part in loader:
+        for dtype in torch.int64, torch.float32:
+            own = torch.ones((), dtype=dtype, device="cuda") if hvd.rank() else 2.5
+            assert loader.sum(own) == hvd.size() + 1.5
+        on_gpu, on_host = loader.gather(part.cuda(), part)
+        assert on_gpu.is_cuda and on_gpu.tolist() == on_host.tolist() == list(range(hvd.size()))
 
 
 def test_wrapped_loader_gathers_rows_and_warns_about_equal_dropout_on_gpus(hvd, monkeypatch):

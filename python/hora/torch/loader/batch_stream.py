@@ -167,11 +167,11 @@ class BatchStream:
             return self._begin()
         if self._is_root and position.yielded and not is_restored:
             warn(
-                "wrap_loader: cannot restore the sampler's order, so the pass continues after "
+                "wrap_loader: cannot restore the sampler's order, so the iteration continues after "
                 f"batch {position.yielded} of another order, and samples may be skipped or "
                 "repeated. To resume exactly, keep the dataset and the batch size, and let the "
                 "sampler's order depend only on its epoch attribute and on generators that it "
-                "uses when the pass starts",
+                "uses when the iteration starts",
                 RuntimeWarning,
             )
         return batches, read - position.yielded

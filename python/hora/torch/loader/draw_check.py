@@ -94,7 +94,8 @@ class DrawCheck:
             warn(
                 "wrap_loader: the training steps of several ranks draw the same random numbers, so "
                 "their parts of a batch get the same dropout, noise or augmentation. After you "
-                f"have created and split the dataset, add {lines}",
+                "have created the models and their copies, and have split the dataset, add "
+                f"{lines}",
                 RuntimeWarning,
             )
 

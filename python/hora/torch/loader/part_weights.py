@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
+from torch.autograd.graph import Node
 
 from hora._internal.script_warnings import warn
+from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.loader.passes import Pass
 from hora.torch.loader.prefetch_check import PrefetchCheck
@@ -16,6 +18,7 @@ from hora.torch.loader.training_counts import counts
 from hora.torch.optimizer import activity
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 
 
 class _Source(NamedTuple):
@@ -24,8 +27,13 @@ class _Source(NamedTuple):
     optimizer: weakref.ref[DistributedOptimizer]
     current: weakref.ref[Pass]
     check: PrefetchCheck  # the script may still use the batches after it has dropped the loader
+    division: int  # that of the batch whose rank weight the optimizer has
 
 
+_PASS_OPTIMIZERS = (
+    "Pass the optimizer, as in loader = hvd.wrap_loader(loader, optimizer), and again after you "
+    "replace it. If several optimizers train on these batches, pass each as a further argument"
+)
 _sources: weakref.WeakKeyDictionary[GradientReducer, _Source] = weakref.WeakKeyDictionary()
 
 
@@ -50,15 +58,72 @@ class PartWeights:
         """Sets the weight of the pass's latest batch. None removes the weight."""
         part = current.latest if current is not None else None
         for optimizer in self._optimizers():
+            source = _sources.get(optimizer._reducer)
             if current is not None:
-                source = _sources.get(optimizer._reducer)
                 _check_same_division(source.current() if source else None, current)
                 references = weakref.ref(optimizer), weakref.ref(current)
-                _sources[optimizer._reducer] = _Source(*references, current.prefetch_check)
+                source = _Source(*references, current.prefetch_check, current.division)
+                _sources[optimizer._reducer] = source
+            elif source is not None:
+                _sources[optimizer._reducer] = source._replace(division=0)
             optimizer._set_part_size(None if part is None or part.is_equal else part.size)
 
+    def check_cancel(self, call: str, division: int, nodes: Sequence[Node]) -> None:
+        """Raises unless the parameters behind ``nodes`` have the rank weights of this division.
+
+        All ranks decide alike, so none is left waiting in its backward pass.
+        """
+        if fault := self._fault(division, nodes):
+            raise UsageError(
+                f"loader.{call}(with_grad=True): the gradient needs the batch's rank weights, but "
+                f"{fault}"
+            )
+
+    def _fault(self, division: int, nodes: Sequence[Node]) -> str:
+        optimizers = self._optimizers()
+        if not optimizers:
+            return f"the loader has no optimizer. {_PASS_OPTIMIZERS}"
+        if any(each._script_weight is not None for each in optimizers):
+            return (
+                "set_weight() has replaced them. Remove that call; to weight a mean by its number "
+                "of terms, use loader.mean(loss, count, with_grad=True)"
+            )
+        if not all(_has_weights(each._reducer._tracked, division) for each in optimizers):
+            return (
+                "the optimizer has those of another batch, or the loader has ended. Call "
+                "backward() before you take the next batch. With a prefetcher or zipped loaders, "
+                "pass drop_last=True and batch sizes that are multiples of "
+                f"{len(self.process_set.ranks)}"
+            )
+        others = [each for each in TrackedParameters.instances if not _has_weights(each, division)]
+        if others:
+            unweighted = {id(parameter) for each in others for parameter in each.parameters}
+            unweighted -= {id(x) for each in optimizers for x in each._reducer.parameters}
+            if unweighted and not unweighted.isdisjoint(map(id, _leaves(nodes))):
+                return f"it reaches an optimizer that lacks them. {_PASS_OPTIMIZERS}"
+        return ""
+
     def _optimizers(self) -> list[DistributedOptimizer]:
-        return [each for reference in self._references if (each := reference()) is not None]
+        alive = [reference() for reference in self._references]
+        return [each for each in alive if each is not None]
+
+
+def _has_weights(parameters: TrackedParameters, division: int) -> bool:
+    """Returns whether the optimizer of these parameters has the rank weights of the division."""
+    for reducer, source in _sources.items():
+        if reducer._tracked is parameters and (optimizer := source.optimizer()) is not None:
+            return optimizer._script_weight is None and source.division == division
+    return not (division or parameters._is_weighted)
+
+
+def _leaves(nodes: Sequence[Node]) -> Iterator[torch.Tensor | None]:
+    """Yields the tensors in which a backward pass from ``nodes`` accumulates."""
+    pending, seen = list(nodes), set(nodes)
+    for node in pending:
+        found = {each for each, _ in node.next_functions if each is not None} - seen
+        seen |= found
+        pending += found
+        yield getattr(node, "variable", None)
 
 
 def _on_training(reducer: GradientReducer, is_step: bool) -> None:
@@ -66,7 +131,7 @@ def _on_training(reducer: GradientReducer, is_step: bool) -> None:
     counts.total += 1
     if reducer.weight is not None:
         counts.weighted += 1
-    elif is_step and (source is None or source.check.has_ended):
+    elif is_step and source is None:
         counts.without_loader += 1
     if source is not None and (optimizer := source.optimizer()) is not None:
         source.check.check_training(is_step=is_step, needs_sizes=optimizer._script_weight is None)
@@ -84,9 +149,8 @@ def check_weighted(current: Pass) -> None:
     if has_no_weights or counts.without_loader > before.without_loader:
         warn(
             "wrap_loader: the ranks' parts of a batch differ in size, but have counted equally in "
-            "the average of the gradients. Pass the optimizer, as in "
-            "loader = hvd.wrap_loader(loader, optimizer), and again after you replace it. If "
-            "several optimizers train on these batches, pass each as a further argument",
+            f"the average of the gradients. {_PASS_OPTIMIZERS}. Do not pass one that trains on "
+            "other data: call its set_weight() with the size of this rank's part of that data",
             RuntimeWarning,
         )
 
@@ -100,8 +164,8 @@ def _check_same_division(other: Pass | None, current: Pass) -> None:
         current.zipped_check, other.zipped_check = other.prefetch_check, current.prefetch_check
         if is_different := other.division != current.division:
             other.has_gradients = False  # check_weighted would name another remedy
-    elif current.zipped_check is not None:
-        is_different = current.zipped_check.may_repeat_other_than(current.division)
+    elif (zipped := current.zipped_check) is not None:  # the script may repeat its batches
+        is_different = zipped.has_ended and zipped.divisions != {current.division}
     if is_different:
         warn(
             "wrap_loader: the optimizer has got batches of two loaders that the ranks divide in "

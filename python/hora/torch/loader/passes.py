@@ -28,6 +28,11 @@ class Part(NamedTuple):
     total: int  # the number of samples of all ranks
     is_equal: bool  # all ranks have parts of the same size
 
+    @property
+    def division(self) -> int:
+        """A number that is equal for two batches if they need the same rank weights."""
+        return 0 if self.is_equal else self.total
+
 
 def divide(batch: Any, rank: int, ranks: int) -> Part:
     """Returns a rank's contiguous part. A key that is not a sequence counts as one sample."""
@@ -52,7 +57,6 @@ class Pass:
         original: The script's loader.
         group: The ``reset_count`` of the ranks that divide the batches.
         is_left: Whether the script has dropped its iterator, as after a ``break``.
-        has_ended: Whether the script has reached the end of the iterator.
         latest: The part that the script has received last.
         counts_at_batch: The ``TrainingCounts`` at that time.
         has_gradients: Whether autograd was enabled at that time.
@@ -66,7 +70,7 @@ class Pass:
         self.original = original
         self.stream = stream
         self.group = reset_count()
-        self.is_left = self.has_ended = self.has_gradients = False
+        self.is_left = self.has_gradients = False
         self.counts_at_batch = replace(counts)
         self._training_at_start = counts.total
         self._place = rank_in_set(process_set)
@@ -106,6 +110,11 @@ class Pass:
             self._unrequested.append(self._loading[-1].keys)
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the script has reached the end of the iterator."""
+        return self.prefetch_check.has_ended
+
+    @property
     def is_running(self) -> bool:
         """Whether the script may take further batches."""
         return not (self.is_left or self.has_ended)
@@ -122,8 +131,8 @@ class Pass:
 
     @property
     def division(self) -> int:
-        """A number that is equal for two batches if they need the same weights."""
-        return 0 if self.latest is None or self.latest.is_equal else self.latest.total
+        """The ``division`` of the latest batch."""
+        return 0 if self.latest is None else self.latest.division
 
     def take(self) -> bool:
         """Counts the oldest part that is being loaded as yielded. Returns False without one."""

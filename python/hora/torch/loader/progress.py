@@ -15,14 +15,14 @@ BREAK = "break"
 
 _WARNINGS = {
     LAST_BATCH: (
-        "wrap_loader: this pass is empty, because the loaded state was saved after the last batch "
-        "of an unfinished pass. If that epoch was complete, save the state after the loop has "
+        "wrap_loader: this iteration is empty, because the loaded state was saved after the last "
+        "batch of an unfinished one. If that epoch was complete, save the state after the loop has "
         "ended, or delete the result of iter(loader) first"
     ),
     BREAK: (
-        "wrap_loader: this pass yields only the rest of one that the script had left when it saved "
-        "the state. If a break ends each epoch, do not save the loader. To resume within an epoch "
-        "without this warning, save before the break"
+        "wrap_loader: this iteration yields only the rest of one that the script had left when it "
+        "saved the state. If a break ends each epoch, do not save the loader. To resume within an "
+        "epoch without this warning, save before the break"
     ),
 }
 

@@ -12,7 +12,7 @@ class TrainingCounts:
     Attributes:
         total: Their number.
         weighted: The number of those in which the optimizer had a rank weight.
-        without_loader: The number of steps with neither a rank weight nor a loader that sets it.
+        without_loader: The number of steps with neither a rank weight nor a loader of their own.
     """
 
     total: int = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
+from functools import partial
 from typing import Any, TypeVar, cast, overload
 
 import numpy
@@ -26,6 +27,8 @@ from hora.torch.loader.passes import Part, PartSampler, Pass, divide
 from hora.torch.loader.prefetch_check import PrefetchCheck
 from hora.torch.loader.progress import Progress, Saved
 from hora.torch.loader.results import BatchResults
+from hora.torch.loader.rows import gather
+from hora.torch.loader.sums import reduce
 from hora.torch.loader.worker_seeds import seeding_workers
 
 __all__ = ["WrappedLoader", "wrap_loader"]
@@ -33,6 +36,7 @@ __all__ = ["WrappedLoader", "wrap_loader"]
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 Value = TypeVar("Value", bound="torch.Tensor | numpy.ndarray[Any, Any] | numpy.generic | float")
+Number = torch.Tensor | numpy.generic | float
 
 # The numbers name the operations, so that the passes of different loaders never match.
 _loaders = SequenceCounter("wrapped loaders")
@@ -66,11 +70,9 @@ def wrap_loader(
     - The batch size is smaller than the number of ranks.
     - The parts differ in size, and a step lacks the rank weights because its optimizer is not an
       argument. Two zipped loaders that need different rank weights also cause a warning.
-    - The parts differ in size, and the script may use a batch other than the latest one. That is
-      the case with a prefetcher, ``list(loader)`` and ``itertools.cycle``. If only copies of the
-      batches are kept, as on a GPU, hora misses a ``cycle`` and an endless prefetcher that is
-      deeper than four batches. Skipping up to four batches at the start looks like a prefetcher,
-      and also causes the warning.
+    - The parts differ in size, and the script prefetches: it takes n further batches before it uses
+      the first, and uses n after the loader's end, as ``list(loader)`` does too. This warning is
+      incomplete. It misses ``itertools.cycle``, and a prefetcher that never ends.
 
     Args:
         loader: A ``DataLoader`` over a map-style dataset, with any sampler or batch sampler. With
@@ -146,9 +148,9 @@ class WrappedLoader(DataLoader[T_co]):
 
         It is 0 if the rank only repeats a sample. Use it as the ``count`` of a ``MetricAverager``.
         """
-        return self._results("part_size", needs_sizes=True).size if self._selected else 0
+        return self._results("part_size", False, needs_sizes=True).size if self._selected else 0
 
-    def sum(self, value: Value) -> Value:
+    def sum(self, value: Value, *, with_grad: bool = False) -> Value:
         """Returns the sum over the whole latest batch, given that over this rank's part.
 
         Collective. A repeated sample does not count. Call it inside the loop, for each batch:
@@ -156,68 +158,88 @@ class WrappedLoader(DataLoader[T_co]):
             correct += loader.sum((predicted == labels).sum())
 
         Args:
-            value: A number, a tensor or a NumPy array, with the same shape on all ranks. The result
-                is of the same kind, and has no gradient. Integers and booleans are summed exactly,
-                in an ``int`` or in int64. A tensor on a GPU causes no wait for the host.
+            value: A number, a tensor or a NumPy array, with the same shape on all ranks. A single
+                number may have another type on each rank. The result is of the same kind. Integers
+                and booleans are summed exactly, in an ``int`` or in int64. A tensor on a GPU causes
+                no wait for the host.
+            with_grad: Whether the result keeps its gradient, as for ``gather``. A single number
+                then gives a tensor.
         """
-        return cast(Value, self._results("sum", needs_sizes=False).reduce(value, "sum"))
+        return cast(Value, reduce(self._results("sum", with_grad), value))
 
     @overload
-    def mean(self, value: torch.Tensor) -> torch.Tensor: ...
+    def mean(
+        self, value: torch.Tensor, count: Number | None = ..., *, with_grad: bool = ...
+    ) -> torch.Tensor: ...
     @overload
-    def mean(self, value: numpy.ndarray[Any, Any]) -> numpy.ndarray[Any, Any]: ...
+    def mean(
+        self, value: numpy.ndarray[Any, Any], count: Number | None = ..., *, with_grad: bool = ...
+    ) -> numpy.ndarray[Any, Any]: ...
     @overload
-    def mean(self, value: float | numpy.generic) -> float: ...
-    def mean(self, value: Any) -> Any:
+    def mean(
+        self, value: float | numpy.generic, count: Number | None = ..., *, with_grad: bool = ...
+    ) -> float: ...
+    def mean(self, value: Any, count: Number | None = None, *, with_grad: bool = False) -> Any:
         """Returns the mean over the whole latest batch, given that over this rank's part.
 
-        Collective. Each rank's value counts by its ``part_size``. If the samples have different
-        numbers of terms, as with padding, divide one ``sum`` by another instead.
+        Collective. This call trains with padding, and needs no gathered outputs:
 
-            print(loader.mean(loss).item())
+            loss = loader.mean(loss, (labels != -100).sum(), with_grad=True)
 
         Args:
             value: As for ``sum``. The mean of integers is a floating-point number.
+            count: The number of terms in this rank's mean, such as its tokens, or the sum of their
+                class weights. The default is ``part_size``. A count of 0 contributes nothing, even
+                if the value is NaN.
+            with_grad: As for ``sum``.
         """
-        return self._results("mean", needs_sizes=True).reduce(value, "mean")
+        return reduce(self._results("mean", with_grad, needs_sizes=count is None), value, count)
 
     @overload
-    def gather(self, rows: torch.Tensor) -> torch.Tensor: ...
+    def gather(self, rows: torch.Tensor, *, with_grad: bool = ...) -> torch.Tensor: ...
     @overload
-    def gather(self, rows: numpy.ndarray[Any, Any]) -> numpy.ndarray[Any, Any]: ...
+    def gather(
+        self, rows: numpy.ndarray[Any, Any], *, with_grad: bool = ...
+    ) -> numpy.ndarray[Any, Any]: ...
     @overload
-    def gather(self, rows: Mapping[T, Any]) -> dict[T, Any]: ...
+    def gather(self, rows: Mapping[T, Any], *, with_grad: bool = ...) -> dict[T, Any]: ...
     @overload
-    def gather(self, rows: Sequence[T]) -> list[T]: ...
+    def gather(self, rows: Sequence[T], *, with_grad: bool = ...) -> list[T]: ...
     @overload
-    def gather(self, rows: Any, second: Any, /, *more: Any) -> tuple[Any, ...]: ...
-    def gather(self, rows: Any, *more: Any) -> Any:
+    def gather(
+        self, rows: Any, second: Any, /, *more: Any, with_grad: bool = ...
+    ) -> tuple[Any, ...]: ...
+    def gather(self, rows: Any, *more: Any, with_grad: bool = False) -> Any:
         """Returns the rows of the whole latest batch, in order and without repeated samples.
 
-        Collective. The result has no gradient.
+        Collective. All tensors of a call are sent in one operation. After this line, every rank can
+        compute any loss of the whole batch:
 
-            all_scores, all_labels = loader.gather(scores, labels)
+            outputs, labels = loader.gather(outputs, labels, with_grad=True)
 
         Args:
             rows: The results for this rank's part: a tensor, a NumPy array, or a list of objects
-                such as file names. A sample may have any number of rows. Rows of different
-                lengths, as after padding, need a list. A tuple also has one item per row, and
-                causes a warning if its items are evidently fields. A dict or another mapping is
-                gathered field by field, and gives a dict.
+                such as file names. The rows are the first dimension, and a sample may have any
+                number of them. Rows of different lengths, as after padding, need a list. A list or
+                a tuple has one item per row, and causes a warning if its items are evidently
+                fields. A dict or another mapping is gathered field by field, and gives a dict.
             *more: Further fields. The result is then a tuple of the gathered fields.
+            with_grad: Whether the result keeps its gradient. If all ranks compute the same loss
+                from it, ``backward()`` leaves the gradient of one process in the parameters. That
+                needs the batch's rank weights, so ``backward()`` raises ``UsageError`` after
+                ``set_weight``, or if an optimizer is not an argument of ``wrap_loader``.
         """
-        results = self._results("gather", needs_sizes=False)
-        if not more:
-            return results.gather(rows, "rows")
-        fields = enumerate((rows, *more))
-        return tuple(results.gather(each, f"fields[{index}]") for index, each in fields)
+        gathered = gather(self._results("gather", with_grad), (rows, *more))
+        return tuple(gathered) if more else gathered[0]
 
-    def _results(self, call: str, *, needs_sizes: bool) -> BatchResults:
+    def _results(self, call: str, with_grad: bool, *, needs_sizes: bool = False) -> BatchResults:
         if self._selected is None:
             raise UsageError(f"{call}: this loader has yielded no batch. Call it inside the loop")
         part, check = self._selected
         check.check_call(call, needs_sizes=needs_sizes)
-        return BatchResults(self._name, self._process_set, part.size, part.total)
+        weights = partial(self._weights.check_cancel, call, part.division) if with_grad else None
+        sizes = part.size, part.total, part.is_equal
+        return BatchResults(self._name, call, self._process_set, *sizes, weights)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the position in the latest iteration, valid for any number of ranks.
@@ -332,7 +354,7 @@ class WrappedLoader(DataLoader[T_co]):
             self._draw_check.count_batch()
 
     def _on_end(self, ended: Pass) -> None:
-        ended.has_ended = ended.prefetch_check.has_ended = True
+        ended.prefetch_check.has_ended = True
         outer = self._progress.running_pass()
         if outer is not None and outer.latest is not None:
             self._select_batch(outer)
@@ -367,8 +389,8 @@ class _Iterator:
         assert current is not None
         if current.group != reset_count():
             raise UsageError(
-                "wrap_loader: the ranks have changed since this pass started. Put the loader in "
-                "the TorchState, and call iter(loader) inside the training function"
+                "wrap_loader: the ranks have changed since this iteration started. Put the loader "
+                "in the TorchState, and call iter(loader) inside the training function"
             )
         if not current.has_ended:
             check_weighted(current)
@@ -389,7 +411,7 @@ class _Iterator:
                 loader._on_batch(source)  # as on the ranks that have loaded their parts
             raise
         source.take()
-        source.prefetch_check.count_batch(batch, source.division)
+        source.prefetch_check.count_batch(source.division)
         loader._on_batch(source)
         return batch
 

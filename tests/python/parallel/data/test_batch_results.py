@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import UserDict
 
@@ -61,6 +62,51 @@ def test_sum_and_mean_are_those_of_the_whole_batch(hvd, call, kinds):
             assert not isinstance(expected, int) or found == expected
 
 
+KINDS = [
+    int,
+    float,
+    numpy.int32,
+    numpy.float32,
+    numpy.array,
+    torch.tensor,
+    lambda number: torch.tensor([number], dtype=torch.bfloat16),
+    lambda number: torch.tensor(number, dtype=torch.float64),
+]
+
+
+@pytest.mark.ranks(2)
+def test_single_numbers_combine_whatever_their_type_on_each_rank(hvd):
+    loader = hvd.wrap_loader(DataLoader(range(hvd.size()), hvd.size()))
+    next(iter(loader))
+    for first, other in itertools.product(KINDS, KINDS):
+        own = other(3) if hvd.rank() else first(-2)
+        total, mean = loader.sum(own), loader.mean(own, 3 if hvd.rank() else 1)
+        assert total == 3 * hvd.size() - 5 and numpy.shape(total) == numpy.shape(own)
+        assert float(mean) == pytest.approx(3 - 5 / (3 * hvd.size() - 2), rel=0.01)
+        assert isinstance(total, torch.Tensor) == isinstance(own, torch.Tensor)
+    for zero in 0, numpy.int64(0), torch.tensor(0):  # an integer must not truncate the result
+        assert loader.sum(torch.tensor(0.25) if hvd.rank() else zero) == (hvd.size() - 1) / 4
+
+
+@pytest.mark.ranks(2)
+def test_error_of_different_shapes_describes_the_values_of_the_script(hvd):
+    loader, _, _ = next(with_whole_batches(hvd))
+    message = r"single number on rank 0, but torch\.float32 of shape \[3\] on cpu on rank 1"
+    with pytest.raises(hvd.MismatchError, match=message):
+        loader.sum(torch.ones(3) if hvd.rank() else 0)
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.parametrize("kind", [int, numpy.float32, torch.as_tensor])
+def test_mean_with_a_count_is_that_of_the_terms_of_the_whole_batch(hvd, kind):
+    for loader, part, batch in with_whole_batches(hvd):
+        own, terms = (each[each % 9 == 2].double() for each in (part, batch))
+        for function in torch.mean, lambda x: x.mean().item(), lambda x: x.expand(2, -1).mean(1):
+            found, expected = loader.mean(function(own), kind(len(own))), function(terms)
+            torch.testing.assert_close(found, expected, equal_nan=True)
+    assert_same(loader.mean(torch.tensor([1, 2]), 0.5), torch.tensor([1.0, 2.0]))
+
+
 def test_small_integers_do_not_overflow_and_their_mean_is_a_float(hvd):
     loader, _, _ = next(with_whole_batches(hvd))
     size = hvd.size()
@@ -90,6 +136,9 @@ def test_invalid_values_are_rejected_with_the_remedy(hvd):
     for value in [1, 2], None, numpy.array(["text"]):
         with pytest.raises(hvd.UsageError, match=r"sum: value is a .* Pass an int, a float"):
             loader.sum(value)
+    for count in -1, math.nan, torch.ones(2), "3":
+        with pytest.raises(hvd.UsageError, match=r"mean: count .* Pass"):
+            loader.mean(1.0, count)
     with pytest.raises(hvd.UsageError, match="exceeds 64 bits"):
         loader.sum(2**64)
     with pytest.raises(hvd.UsageError, match=r"rows\['loss'\] is a float.* loader\.mean"):
@@ -118,6 +167,19 @@ def test_several_fields_and_mappings_are_gathered_field_by_field(hvd):
         assert list(found) == list(own)
 
 
+def test_tensors_of_any_dtype_and_layout_are_sent_as_one_group_of_one_dtype(hvd, engine):
+    def fields_of(rows):
+        table = rows[:, None] * torch.arange(3)
+        return rows > 13, table[:, 1], (table * 1j).conj(), table.T.half().T, table[:, :0]
+
+    for loader, part, batch in with_whole_batches(hvd):
+        before = len(engine.calls)
+        found = loader.gather(*fields_of(part), {"last": part.bfloat16()})
+        assert_same(found, (*fields_of(batch), {"last": batch.bfloat16()}))
+        (call,) = engine.calls[before:]
+        assert {each.dtype for each in call.input} == {torch.uint8}
+
+
 @pytest.mark.ranks(2)
 def test_dicts_with_different_keys_raise_on_all_ranks(hvd):
     loader, part, _ = next(with_whole_batches(hvd))
@@ -126,13 +188,14 @@ def test_dicts_with_different_keys_raise_on_all_ranks(hvd):
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
-def test_tuple_of_fields_causes_a_warning_and_a_tuple_of_rows_does_not(hvd, size):
+@pytest.mark.parametrize("kind", [tuple, list])
+def test_sequence_of_fields_causes_a_warning_and_one_of_rows_does_not(hvd, size, kind):
     loader = hvd.wrap_loader(DataLoader(range(size * hvd.size()), size * hvd.size()))
     for part in loader:
-        ragged = loader.gather(tuple(torch.zeros(int(each)) for each in part))
+        ragged = loader.gather(kind(torch.zeros(int(each)) for each in part))
         assert [len(row) for row in ragged] == list(range(size * hvd.size()))
-        assert len(loader.gather(torch.eye(size).unbind())) == size * hvd.size()
+        assert len(loader.gather(kind(torch.eye(size)))) == size * hvd.size()
         pairs = [(part / 2, part), (part, list(map(str, part)))] + [(part, part)] * (size != 2)
         for pair in pairs:
             with pytest.warns(RuntimeWarning, match=r"2 fields.*gather\(scores, labels\)"):
-                assert len(loader.gather(pair)) == 2 * hvd.size()
+                assert len(loader.gather(kind(pair))) == 2 * hvd.size()

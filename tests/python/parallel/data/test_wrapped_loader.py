@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import cProfile
 import gc
 import io
 import itertools
+import pstats
 import random
 import warnings
 import weakref
@@ -426,7 +428,9 @@ def test_step_without_the_weights_causes_a_warning(hvd, is_replaced):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize("second", ["omitted", "passed", "own loader", "own weight", "no step"])
+@pytest.mark.parametrize(
+    "second", ["omitted", "passed", "own loader", "cycled loader", "own weight", "no step"]
+)
 def test_second_optimizer_without_the_weights_causes_a_warning(hvd, second):
     first, other = Trainer(hvd), Trainer(hvd)
     size = hvd.size()
@@ -435,6 +439,8 @@ def test_second_optimizer_without_the_weights_causes_a_warning(hvd, second):
     if second == "own loader":
         own = hvd.wrap_loader(DataLoader(range(size), size), other.optimizer)
         batches = zip(batches, own, strict=True)
+    elif second == "cycled loader":
+        list(hvd.wrap_loader(DataLoader(range(size), size), other.optimizer))
     elif second == "own weight":
         other.optimizer.set_weight(1)
     with warnings_of_all_ranks(hvd) as messages:
@@ -442,7 +448,9 @@ def test_second_optimizer_without_the_weights_causes_a_warning(hvd, second):
             first.step()
             other.model(torch.ones(1)).sum().backward() if second == "no step" else other.step()
     assert bool(messages) == (second == "omitted")
-    assert all("pass each as a further argument" in message for message in messages)
+    for message in messages:  # each case has its remedy
+        assert "pass each as a further argument" in message
+        assert "trains on other data: call its set_weight()" in message
 
 
 def prefetched(batches, depth=1):
@@ -455,20 +463,12 @@ def prefetched(batches, depth=1):
     yield from queue
 
 
-def two_epochs(loader):
-    return itertools.islice(
-        itertools.chain.from_iterable(itertools.repeat(loader)), 2 * len(loader)
-    )
-
-
 READERS = {
     "prefetcher": prefetched,
-    "endless prefetcher": lambda loader: prefetched(two_epochs(loader)),
+    "deep prefetcher": lambda loader: prefetched(loader, 2),
     "copying prefetcher": lambda loader: prefetched(map(torch.clone, loader)),
-    "endless copying prefetcher": lambda loader: prefetched(map(torch.clone, two_epochs(loader))),
     "list": list,
     "list of copies": lambda loader: list(map(torch.clone, loader)),
-    "cycle": lambda loader: itertools.islice(itertools.cycle(loader), 2 * len(loader)),
 }
 USES = {
     "step": lambda loader, trainer, batch: trainer.step(),
@@ -531,46 +531,46 @@ def test_loops_that_use_the_latest_batch_cause_no_warning(hvd, use):
     def skipping(count):
         return lambda loader: itertools.islice(loader, count, None)
 
-    for reader in after_statistics, with_gaps, skipping(5), skipping(21):
+    for reader in after_statistics, with_gaps, *map(skipping, [1, 4, 5, 21]):
         assert not warnings_of_use(hvd, reader, USES[use], [hvd.size()] * 21 + [1])
 
 
 @pytest.mark.ranks(2)
-def test_deep_endless_prefetcher_causes_a_warning(hvd):
-    def reader(loader):
-        return itertools.islice(prefetched(two_epochs(loader), 20), 3)
-
-    assert len(warnings_of_use(hvd, reader, USES["step"], [hvd.size()] * 21 + [1])) == 1
+@pytest.mark.parametrize("trains", [True, False], ids=["training", "validation"])
+def test_results_of_the_last_batch_after_the_loop_cause_no_warning(hvd, trains):
+    trainer = Trainer(hvd)
+    loader = hvd.wrap_loader(DataLoader(range(3 * hvd.size() + 1), hvd.size()), trainer.optimizer)
+    with warnings_of_all_ranks(hvd) as messages:
+        for batch in loader:
+            loss, _ = batch.float().mean(), trains and trainer.step()
+        assert loader.mean(loss) == loader.mean(loss.item()) == 3 * hvd.size()
+        assert loader.sum(len(batch)) == len(loader.gather(batch)) == 1
+    assert not messages
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize(
-    "collate",
-    [
-        torch.tensor,
-        numpy.array,
-        lambda keys: (["name"] * len(keys), torch.tensor(keys)),
-        lambda keys: {"inputs": [torch.tensor(keys)]},
-    ],
-    ids=["tensor", "array", "tuple", "dict"],
-)
-def test_training_after_the_loop_causes_a_warning_only_if_the_batches_are_kept(hvd, collate):
+def test_training_on_other_data_after_the_loop_causes_no_warning(hvd):
     trainer = Trainer(hvd)
-    loader = DataLoader(range(2 * hvd.size() + 1), hvd.size(), collate_fn=collate)
-    loader = hvd.wrap_loader(loader, trainer.optimizer)
+    loader = hvd.wrap_loader(DataLoader(range(2 * hvd.size() + 1), hvd.size()), trainer.optimizer)
     with warnings_of_all_ranks(hvd) as messages:
-        for _ in loader:
-            trainer.step()
-        trainer.step()
+        _ = [trainer.step() for _ in itertools.chain(loader, range(4))]
         with torch.no_grad():
-            for _ in loader:
-                trainer.model(torch.ones(1))
-        trainer.step()
+            list(loader)
+        _ = [trainer.step() for _ in range(4)]
     assert not messages
-    with warnings_of_all_ranks(hvd) as messages:
-        for _ in itertools.islice(itertools.cycle(loader), 4):
-            trainer.step()
-    assert len(messages) == 1
+
+
+def test_work_per_batch_does_not_depend_on_the_size_of_the_samples(hvd):
+    def calls_per_batch(length):
+        rows = [{"tokens": list(range(length))}] * 16
+        batches = iter(hvd.wrap_loader(DataLoader(rows, 4, collate_fn=list)))
+        next(batches)
+        with cProfile.Profile() as profile:
+            next(batches)
+        list(batches)
+        return pstats.Stats(profile).total_calls
+
+    assert calls_per_batch(2048) < 2 * calls_per_batch(2)
 
 
 @pytest.mark.ranks(2)
@@ -718,7 +718,7 @@ def test_state_after_the_last_batch_depends_on_whether_the_loop_has_ended(hvd, k
     loader.load_state_dict(inside)
     with warnings_of_all_ranks(hvd) as messages:
         assert read(loader) == []
-    assert len(messages) == 1 and "this pass is empty" in messages[0]
+    assert len(messages) == 1 and "this iteration is empty" in messages[0]
 
 
 def test_passes_without_training_do_not_change_the_position(hvd):

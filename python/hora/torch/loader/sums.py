@@ -1,0 +1,235 @@
+"""The sum or the mean over the whole batch, given that over each rank's part."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy
+import torch
+from torch.compiler import is_dynamo_compiling
+
+from hora.errors import MismatchError, UsageError
+from hora.torch.loader.gradients import Count, attach_gradient, ignore_if_empty
+from hora.torch.loader.results import BatchResults
+from hora.torch.operations.allreduces import Sum, allreduce_, allreduce_async_
+from hora.torch.operations.autograd import needs_grad
+from hora.torch.operations.devices import receiving_gpu
+from hora.torch_patches.dynamo import never_compile
+
+# An integer is sent as two digits of this many bits, whose sums are exact in float64.
+_DIGIT_BITS = 32
+_BASE = 2**_DIGIT_BITS
+_NUMPY = numpy.ndarray, numpy.generic
+
+
+def reduce(batch: BatchResults, value: Any, count: Any = None) -> Any:
+    """Returns the result of ``batch.call``, which is "sum" or "mean". Collective."""
+    is_plain = isinstance(value, torch.Tensor) and count is None and batch.check_weights is None
+    if is_plain and is_dynamo_compiling():  # a graph has the same types in every step
+        weight = _weight(batch, None)
+        return _reduce_tensor(batch, value.detach(), weight, False, torch.get_default_dtype())[0]
+    return _reduce(batch, value, count)
+
+
+@never_compile
+def _reduce(batch: BatchResults, value: Any, count: Any) -> Any:
+    weight = _weight(batch, count)
+    number = _as_tensor_or_int(batch.call, value)
+    is_tensor = isinstance(value, torch.Tensor)
+    float_dtype = torch.get_default_dtype() if is_tensor else torch.float64
+    has_grad = batch.check_weights is not None and needs_grad(value)
+    try:
+        if _is_single(number):
+            result, terms, any_has_grad = _reduce_single(
+                batch, number, weight, has_grad, float_dtype
+            )
+        else:
+            assert isinstance(number, torch.Tensor)
+            result, terms = _reduce_tensor(batch, number, weight, count is not None, float_dtype)
+            any_has_grad = has_grad
+    except MismatchError as error:
+        raise _explained(error, batch, number, count) from None
+    if has_grad:
+        return _with_gradient(batch, result, value, weight, terms)
+    if batch.check_weights is not None and not isinstance(value, numpy.ndarray):
+        # Another rank may have a loss where this one has the number 0.
+        tensor = torch.tensor(result, device="cpu") if isinstance(result, int) else result
+        return tensor.requires_grad_(any_has_grad).clone()  # a leaf forbids in-place changes
+    if is_tensor or isinstance(result, int):
+        return result
+    if isinstance(value, _NUMPY):
+        return result.numpy() if isinstance(value, numpy.ndarray) else result.numpy()[()]
+    return result.item()
+
+
+def _weight(batch: BatchResults, count: Any) -> Count:
+    """Returns the factor of this rank's value: 1 for a sum, and its number of terms for a mean."""
+    if count is None:
+        return batch.size if batch.call == "mean" else min(batch.size, 1)
+    is_array = isinstance(count, (torch.Tensor, *_NUMPY))
+    if not (math.prod(count.shape) == 1 if is_array else isinstance(count, (int, float))):
+        found = f"has the shape {list(count.shape)}" if is_array else f"is a {type(count).__name__}"
+        raise UsageError(
+            f"mean: count {found}. Pass the number of terms in this rank's mean as a single "
+            "number, such as (labels != -100).sum()"
+        )
+    if isinstance(count, torch.Tensor) and count.is_cuda:
+        return count.detach().reshape(()).double() if batch.size else 0
+    number = float(count.item() if is_array else count)
+    if not 0 <= number < math.inf:
+        raise UsageError(f"mean: count is {number:g}. Pass a finite number of at least 0")
+    return number if batch.size else 0
+
+
+def _as_tensor_or_int(call: str, value: Any) -> torch.Tensor | int:
+    if isinstance(value, torch.Tensor):
+        return value.detach()
+    if isinstance(value, _NUMPY) and value.dtype.kind in "biufc":
+        return torch.from_numpy(numpy.array(value, "int64" if value.dtype.kind in "biu" else None))
+    if isinstance(value, float):
+        return torch.tensor(value, dtype=torch.float64, device="cpu")
+    if not isinstance(value, int):
+        raise UsageError(
+            f"{call}: value is a {type(value).__name__}. Pass an int, a float, or a tensor or an "
+            f"array of numbers, with the {call} over this rank's samples"
+        )
+    if abs(value) >= _BASE**2:
+        raise UsageError(f"{call}: the integer {value} exceeds 64 bits. Pass it as a float")
+    return value
+
+
+def _is_single(number: torch.Tensor | int) -> bool:
+    return isinstance(number, int) or (number.numel() == 1 and not number.is_complex())
+
+
+def _at_least_float32(dtype: torch.dtype) -> torch.dtype:
+    return torch.promote_types(dtype, torch.float32)
+
+
+def _times(tensor: torch.Tensor, weight: Count) -> torch.Tensor:
+    """Returns the product as a new tensor, which is 0 for the weight 0 even if a value is NaN."""
+    if not isinstance(weight, torch.Tensor):
+        return tensor * weight if weight else torch.zeros_like(tensor)
+    weight = weight.to(tensor.device)
+    return torch.where(weight != 0, tensor * weight, 0).to(tensor.dtype)
+
+
+def _reduce_tensor(
+    batch: BatchResults,
+    tensor: torch.Tensor,
+    weight: Count,
+    has_count: bool,
+    float_dtype: torch.dtype,
+) -> tuple[torch.Tensor, Count]:
+    """Returns the result and the number of terms. A mean of integers has ``float_dtype``."""
+    if tensor.is_floating_point() or tensor.is_complex():
+        dtype, sent = tensor.dtype, _at_least_float32(tensor.dtype)
+    else:
+        dtype = float_dtype if batch.call == "mean" else torch.int64
+        sent = torch.float64 if has_count else torch.int64
+    sums = _times(tensor.to(sent), weight).contiguous()
+    terms: Count = batch.total
+    if has_count:  # as a further element, so that it needs no further round trip
+        own = _times(sums.new_ones(1), weight)
+        flat = _allreduce(batch, torch.cat([sums.flatten(), own]))
+        sums, terms = flat[:-1].view_as(sums), flat[-1].real
+    else:
+        _allreduce(batch, sums)
+    if batch.call == "mean":
+        sums = sums.to(_at_least_float32(dtype)) / terms
+    return sums.to(dtype), terms
+
+
+def _reduce_single(
+    batch: BatchResults,
+    number: torch.Tensor | int,
+    weight: Count,
+    has_grad: bool,
+    float_dtype: torch.dtype,
+) -> tuple[Any, Count, bool]:
+    """Returns the result, the number of terms, and whether any rank's number has a gradient.
+
+    The ranks' numbers may differ in type and device, as when ``sum`` of an empty list gives 0. All
+    therefore send the same fields. The hosts exchange the types, so they need not wait for a GPU.
+    """
+    own = _fields_of(number, weight)
+    is_float = isinstance(number, torch.Tensor) and number.is_floating_point()
+    kinds = torch.tensor([is_float, has_grad, own.is_cuda], dtype=torch.float64, device="cpu")
+    on_host = torch.cat([kinds, torch.zeros_like(own, device="cpu") if own.is_cuda else own])
+    name = f"{batch.operation}.on GPU"
+    if own.is_cuda:
+        handle = allreduce_async_(own, name=name, op=Sum, process_set=batch.process_set)
+    any_is_float, any_has_grad, any_is_on_gpu = _allreduce(batch, on_host)[:3].tolist()
+    if own.is_cuda:
+        sums = handle.wait()
+    elif any_is_on_gpu:
+        own = own.to(receiving_gpu())
+        sums = allreduce_(own, name=name, op=Sum, process_set=batch.process_set).cpu()
+    else:
+        sums = on_host[3:]
+
+    high, low, rest, terms = sums.unbind()
+    if batch.call == "sum" and not any_is_float:
+        if isinstance(number, int):
+            return int(high) * _BASE + int(low), terms, False
+        result = high.long() * _BASE + low.long()
+    else:
+        dtype = number.dtype if isinstance(number, torch.Tensor) and is_float else float_dtype
+        result = (high * _BASE + low + rest).to(_at_least_float32(dtype))
+        result = (result / terms.to(result.dtype) if batch.call == "mean" else result).to(dtype)
+    shape = () if isinstance(number, int) else number.shape
+    return result.reshape(shape), terms, bool(any_has_grad)
+
+
+def _fields_of(number: torch.Tensor | int, weight: Count) -> torch.Tensor:
+    """Returns the two digits of an integer, a floating-point number and 1, times ``weight``."""
+    if isinstance(number, int):
+        fields = torch.tensor([*divmod(number, _BASE), 0, 1], dtype=torch.float64, device="cpu")
+        return _times(fields, weight)
+    number = number.reshape(())
+    fields = number.new_zeros(4, dtype=torch.float64)
+    fields[3].fill_(1)
+    if not number.is_floating_point():
+        fields[0], fields[1] = number.long() >> _DIGIT_BITS, number.long() & (_BASE - 1)
+        return _times(fields, weight)
+    fields = _times(fields, weight)
+    fields[2] = _times(number.to(_at_least_float32(number.dtype)), weight)
+    return fields
+
+
+def _allreduce(batch: BatchResults, tensor: torch.Tensor) -> torch.Tensor:
+    return allreduce_(tensor, name=batch.operation, op=Sum, process_set=batch.process_set)
+
+
+def _with_gradient(
+    batch: BatchResults, result: torch.Tensor, value: torch.Tensor, weight: Count, terms: Count
+) -> torch.Tensor:
+    def select(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
+        if batch.call == "sum":
+            return gradients
+        wide = gradients[0].to(_at_least_float32(gradients[0].dtype))
+        return [_times(wide / terms, weight)]
+
+    if batch.size:
+        ignore_if_empty(value, weight)
+    return attach_gradient(batch, [result], [value], select)[0]
+
+
+def _explained(
+    error: MismatchError, batch: BatchResults, number: torch.Tensor | int, count: Any
+) -> MismatchError:
+    """Returns an error that describes the script's values instead of those that were sent."""
+    own = "a single number"
+    if isinstance(number, torch.Tensor) and not _is_single(number):
+        own = f"{number.dtype} of shape {list(number.shape)} on {number.device.type}"
+        own += "" if count is None else " with a count"
+    if (difference := batch.first_difference(own)) is None:
+        return error
+    ranks, first, other = difference
+    return MismatchError(
+        f"{batch.call}: value is {first} on rank {ranks[0]}, but {other} on rank {ranks[1]}. Pass "
+        "a single number on all ranks, or the same shape and dtype",
+        reason=error.reason,
+        ranks=ranks,
+    )
