@@ -27,6 +27,7 @@ from benchmarks.goals import (
     host_goals,
     many_core_goals,
     network_goals,
+    packing_goals,
     recovery_goals,
     report,
     results,
@@ -50,6 +51,7 @@ SUITES = {
     "comparisons": goals_of(
         scaling_goals,
         step_cost_goals,
+        packing_goals,
         many_core_goals,
         network_goals,
         cluster_goals,
@@ -62,7 +64,19 @@ SUITES = {
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
 # The rows that the manual shows, in the order of its tables. Together they take about an hour.
 PUBLISHED = [
-    *("T14", "T11", "T2", "T1:4 hosts", "T8", "T9", "T7:ResNet-50", "T10", "N6:Switch", "T15"),
+    *(
+        "T16",
+        "T14",
+        "T11",
+        "T2",
+        "T1:4 hosts",
+        "T8",
+        "T9",
+        "T7:ResNet-50",
+        "T10",
+        "N6:Switch",
+        "T15",
+    ),
     *("R2:`Trainer`, lost rank", "T5:`wrap_optimizer`, digits", "T5:DDP, digits"),
     *("T5:28 MB MLP", "H1:MLP, AdamW", "H1:GPT", "B2", "S1", "S2", "A2"),
     *("N1:CUBIC", "N2:CUBIC", "N3:8 hosts, CUBIC", "N4:CUBIC", "N9", "N7", "N5", "T3"),

@@ -18,7 +18,7 @@ import torch
 from benchmarks.goals.results import ROOT
 
 FOLDER = (ROOT / "build" / "peers").resolve()
-REFERENCE_COMMIT = "2e40dc19"  # the earlier version of hora
+REFERENCE_COMMIT = "3ca61f25"  # the earlier version of hora: release 0.8
 PINS = [f"--constraint={ROOT}/tools/{name}" for name in ("pins.txt", "pins_ecosystem.txt")]
 # The pip arguments of each package. None of them installs PyTorch.
 PACKAGES = {

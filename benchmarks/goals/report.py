@@ -16,6 +16,7 @@ from benchmarks.goals.results import (
     ALLREDUCE_BYTES,
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    GLOO_BF16,
     GLOO_FP16,
     HOROVOD_ALONE,
     KEPT,
@@ -60,12 +61,28 @@ COLLECTIVE_TABLES = {
 TABLES = {
     *TRAINING_TABLES, *COLLECTIVE_TABLES, "step-time", "compiled", "fine-tuning", "compression",
     "stragglers", "idle", "allreduce-cpu", "many-cores-time", "freed-memory",
+    "packed-allreduce", "packed-steps", "packed-bytes",
 }  # fmt: skip
 # The label of each further line of a training step between hosts.
 STEP_VARIANTS = {
     WITHOUT_TLS: "… without TLS",
     OPTIMIZER: f"… with `{OPTIMIZER}`",
     DDP_ON_HORA: "… with DDP and `--replace-gloo`",
+}
+# The heading of each library's column.
+ALLREDUCE_COLUMNS = {
+    "hora": "hora",
+    WITHOUT_TLS: "Without TLS",
+    DDP_ON_GLOO: "Gloo",
+    "Horovod": "Horovod",
+}
+PACKED_STEP_COLUMNS = {
+    "hora": "hora",
+    WITHOUT_TLS: "Without TLS",
+    DDP_ON_HORA: "DDP with `--replace-gloo`",
+    DDP_ON_GLOO: DDP_ON_GLOO,
+    GLOO_BF16: "… with `bf16_compress_hook`",
+    "Horovod": "Horovod",
 }
 # The label of each variant in the table of codecs.
 CODECS = {
@@ -114,18 +131,25 @@ def fine_tuning(tables: Tables) -> str:
 
 def many_cores(tables: Tables) -> str:
     """Returns the times on hosts with many cores, with hora's speed against both peers."""
-    columns = {
-        "hora": "hora",
-        WITHOUT_TLS: "Without TLS",
-        DDP_ON_GLOO: "Gloo",
-        "Horovod": "Horovod",
-    }
+    columns = ALLREDUCE_COLUMNS
     lines = [
         [case, *cells_of(row, list(columns))]
         + [speed_cell(row, "hora", peer) for peer in (DDP_ON_GLOO, "Horovod")]
         for case, row in tables.get("many-cores-time", {}).items()
     ]
     return table(["Case", *columns.values(), "Speed against Gloo", "Against Horovod"], lines)
+
+
+def packed(tables: Tables, name: str, columns: dict[str, str]) -> str:
+    """Returns the times with real gradients, and hora's bytes and speed against its peers."""
+    lines = []
+    for case, row in tables.get(name, {}).items():
+        sent = tables.get("packed-bytes", {}).get(case, Row({})).values
+        share = f"{sent['hora'] / sent[DDP_ON_GLOO]:.2f}" if DDP_ON_GLOO in sent else "–"
+        speeds = (speed_cell(row, "hora", peer) for peer in (DDP_ON_GLOO, "Horovod"))
+        lines.append([case.partition(", ")[2], share, *cells_of(row, list(columns)), *speeds])
+    header = ["Case", "Bytes", *columns.values(), "Speed against Gloo", "Against Horovod"]
+    return table(header, lines)
 
 
 def step_times(tables: Tables) -> str:
@@ -235,6 +259,8 @@ def render(tables: Tables) -> dict[Path, str]:
     algorithms = load(path_of("algorithms"))
     training = {name: comparison(x, tables.get(name, {})) for name, x in TRAINING_TABLES.items()}
     training |= {
+        "packed-allreduce": packed(tables, "packed-allreduce", ALLREDUCE_COLUMNS),
+        "packed-steps": packed(tables, "packed-steps", PACKED_STEP_COLUMNS),
         "many-cores": many_cores(tables),
         "step-time": step_times(tables),
         "compiled": compiled(tables),

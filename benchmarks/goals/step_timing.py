@@ -24,6 +24,8 @@ from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
     EARLIER,
+    EARLIER_DDP_ON_HORA,
+    GLOO_BF16,
     HORA_VARIANTS,
     HOROVOD_ADJUSTED,
     HOROVOD_ALONE,
@@ -33,7 +35,7 @@ from benchmarks.goals.results import (
     REFERENCE,
     WITHOUT_TLS,
 )
-from benchmarks.goals.scaling_steps import SYNCHRONIZED, WRAPPED
+from benchmarks.goals.scaling_steps import BF16_HOOK, SYNCHRONIZED, WRAPPED
 
 
 @dataclass(frozen=True)
@@ -56,11 +58,13 @@ LIBRARIES = {
     SYNCHRONIZED: Library("hora", SYNCHRONIZED),
     DDP_ON_HORA: Library("DDP", variables=(("HORA_REPLACE_GLOO", "1"),)),
     DDP_ON_GLOO: Library("DDP", variables=(("HORA_REPLACE_GLOO", "0"),)),
+    GLOO_BF16: Library("DDP", BF16_HOOK, (("HORA_REPLACE_GLOO", "0"),)),
     "Horovod": Library("horovod", is_horovod=True),
     NO_COMMUNICATION: Library(""),
     HOROVOD_ALONE: Library("", is_horovod=True),
 }
 LIBRARIES |= {EARLIER[name]: replace(LIBRARIES[name], is_reference=True) for name in EARLIER}
+LIBRARIES[EARLIER_DDP_ON_HORA] = replace(LIBRARIES[DDP_ON_HORA], is_reference=True)
 _PEERS = (DDP_ON_GLOO, "Horovod", HOROVOD_ADJUSTED)
 # The libraries whose differences are recorded.
 PAIRS = [
@@ -90,6 +94,7 @@ class Steps:
     thread_cpu_s: Samples
     megabytes: Samples
     page_faults: Samples
+    checksums: Samples = field(default_factory=dict)  # of each rank's last result
 
 
 @contextmanager
@@ -154,7 +159,7 @@ def start_jobs(
         names += [EARLIER[name] for name in names if name in EARLIER]
     started = {}
     with ExitStack() as stack:
-        for name in names:
+        for name in dict.fromkeys(names):
             job = start_job(bench, network, name, ranks_per_host, divides_cores, cores=cores)
             if LIBRARIES[name].is_horovod:
                 with bench.part():
@@ -206,7 +211,9 @@ def time_steps(
             steps.megabytes[name].append(statistics.fmean(x.sent_bytes for x in ranks) / 1e6)
             steps.page_faults[name].append(statistics.fmean(x.page_faults for x in ranks))
     for name, job in started.items():
-        if NO_COMMUNICATION not in name and len(set(job.call(scaling_steps.checksum))) > 1:
+        if NO_COMMUNICATION not in name:
+            steps.checksums[name] = job.call(scaling_steps.checksum)
+        if len(set(steps.checksums[name])) > 1:
             raise JobError(f"the ranks of {name} have different parameters")
         job.call(scaling_steps.release)
     return steps

@@ -23,7 +23,15 @@ from benchmarks.cluster.ranks import fork_ranks
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
 from benchmarks.goals.many_core_goals import CASES, EIGHT_CORES, STEP, hosts_with_many_cores
 from benchmarks.goals.measure import Bench, Variant
-from benchmarks.goals.results import DDP_ON_GLOO, EARLIER, NO_COMMUNICATION, WITHOUT_TLS
+from benchmarks.goals.packing_goals import packed_gradients
+from benchmarks.goals.results import (
+    DDP_ON_GLOO,
+    DDP_ON_HORA,
+    EARLIER,
+    GLOO_BF16,
+    NO_COMMUNICATION,
+    WITHOUT_TLS,
+)
 from benchmarks.goals.scaling_goals import compared, scaling_on_switch
 
 TIMEOUT_S = 300
@@ -118,6 +126,17 @@ def test_scaling_goal_measures_each_library_that_needs_no_installation(monkeypat
     assert all(0.96 < each < 2 for each in traffic.values())
 
 
+def test_packing_goal_measures_weighted_steps_and_the_hook_of_ddp():
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with Bench(is_quick=True, omitted=["Horovod"]) as bench:
+        outcome = bench.measure(packed_gradients, "unequal parts")
+    assert not outcome.states & {"FAILED", "incomplete"}
+    (sent,) = (row.values for row in outcome.tables["packed-bytes"].values())
+    assert sent.keys() == {"hora", DDP_ON_HORA, DDP_ON_GLOO, GLOO_BF16}
+    assert sent[GLOO_BF16] / sent[DDP_ON_GLOO] == pytest.approx(0.5, abs=0.1)
+
+
 def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):
     if reason := unavailable_reason():
         pytest.skip(reason)
@@ -149,7 +168,7 @@ def test_forked_ranks_follow_the_variables_that_keep_freed_memory(variables):
 def test_cluster_goals_run_on_a_few_hosts():
     if reason := unavailable_reason():
         pytest.skip(reason)
-    command = [*GOALS, "C2", "C7", "N2", "N5", "T12:one host", "T13", "--quick"]
+    command = [*GOALS, "C2", "C7", "N2", "N5", "T12:one host", "T13", "T17:two hosts", "--quick"]
     result = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )

@@ -33,8 +33,10 @@ from benchmarks.goals import (
     models,
     network_goals,
     overview,
+    packing_goals,
     paired,
     peers,
+    recorded_gradients,
     recovery_goals,
     report,
     results,
@@ -75,6 +77,24 @@ def step_seconds(monkeypatch):
             module, name, mock.Mock(return_value=contextlib.nullcontext(mock.Mock()))
         )
     return seconds
+
+
+@pytest.fixture
+def packed_steps(monkeypatch):
+    """Replaces the measurements of T16. hora takes half the time and bytes, with equal bits."""
+    checksums = {}
+
+    def time_steps(_, started, schedule, run_step):
+        halved = ("hora", results.WITHOUT_TLS, results.DDP_ON_HORA)
+        samples = {name: [0.5 if name in halved else 1.0] * schedule.turns for name in started}
+        bits = {name: [checksums.get(name, 0)] * 2 for name in started}
+        return step_timing.Steps(samples, samples, samples, samples, samples, bits)
+
+    monkeypatch.setattr(packing_goals, "time_steps", time_steps)
+    monkeypatch.setattr(recorded_gradients, "record", mock.Mock())
+    for module, name in ((packing_goals, "emulated"), (step_timing, "start_job")):
+        monkeypatch.setattr(module, name, lambda *_, **__: contextlib.nullcontext(mock.Mock()))
+    return checksums
 
 
 def saved(tmp_path, *outcomes):
@@ -173,8 +193,8 @@ def test_publishing_saves_only_the_tables_that_a_page_shows(step_seconds, monkey
     assert results.load(args.output).keys() >= {"step-time", "step-cpu", "step-traffic"}
 
 
-def test_list_of_published_tables_matches_the_pages():
-    tables = results.load(results.path_of("comparisons"))
+def test_list_of_published_tables_matches_the_pages(packed_steps):
+    tables = results.load(results.path_of("comparisons")) | Bench().measure(GOALS["T16"]).tables
     pages = report.render(tables)
     shown = {name for name in tables if report.render(tables | {name: {}}) != pages}
     assert shown == report.TABLES - results.load(results.path_of("algorithms")).keys()
@@ -227,6 +247,32 @@ def test_page_shows_the_hosts_with_many_cores():
     )
     line = "| case | 20 ms | 10 ms | 40 ms | 10 ms | 2.0× | **0.50×** |"
     assert line in report.render(outcome.tables)[report.PAGE]
+
+
+def test_page_shows_the_bytes_and_the_speed_with_packed_gradients(packed_steps):
+    outcome = Bench().measure(GOALS["T16"])
+    page = report.render(outcome.tables)[report.PAGE]
+    assert outcome.status == "holds"
+    assert "| 2 hosts, 1 Gbit/s, bfloat16 | 0.50 | 500 ms | – | 1,000 ms | – | 2.0× | – |" in page
+    step = "| 0.50 | 500 ms | 500 ms | 500 ms | 1,000 ms | 1,000 ms | 1,000 ms | 2.0× | 2.0× |"
+    assert f"| 2 hosts, 10 Gbit/s, autocast {step}" in page
+
+
+@pytest.mark.parametrize("name", ["", *packing_goals.MAX_CPU_TIMES, results.DDP_ON_HORA])
+def test_packed_results_must_have_the_bits_of_the_earlier_version(packed_steps, name):
+    packed_steps[name] = 1
+    outcome = Bench(reference_python="python").measure(GOALS["T16"], "Gbit/s")
+    assert outcome.status == ("FAILED" if name else "holds")
+
+
+def test_recorded_gradients_differ_between_ranks_and_show_the_effect_of_autocast(tmp_path):
+    shares = {}
+    for kind in (recorded_gradients.FLOAT32, recorded_gradients.AUTOCAST):
+        rows = torch.load(recorded_gradients.record(kind, str(tmp_path)))
+        assert rows.dtype == torch.float32 and not torch.equal(rows[0], rows[1])
+        assert rows.count_nonzero() > 0.95 * rows.numel()
+        shares[kind] = (rows == rows.bfloat16()).float().mean()
+    assert shares["float32"] < 0.05 and shares["autocast"] > 0.95
 
 
 def test_effect_of_freed_memory_compares_each_library_with_itself(step_seconds):
