@@ -44,7 +44,8 @@ def train(loader: DataLoader, test_set: TensorDataset) -> float:
     for _ in range(EPOCHS):
         for inputs, targets in loader:
             optimizer.zero_grad()
-            nn.functional.cross_entropy(model(inputs), targets).backward()
+            scores, all_targets = loader.gather(model(inputs), targets, with_grad=True)
+            nn.functional.cross_entropy(scores, all_targets).backward()
             optimizer.step()
     pixels, labels = test_set.tensors
     return float((model(pixels).argmax(1) == labels).float().mean())

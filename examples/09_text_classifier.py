@@ -179,11 +179,12 @@ def train(model: nn.Module, training: TensorDataset, args: argparse.Namespace) -
         total = 0.0
         for tokens, labels in loader:
             optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(model(tokens), labels)
+            scores, all_labels = loader.gather(model(tokens), labels, with_grad=True)
+            loss = nn.functional.cross_entropy(scores, all_labels)
             loss.backward()
             optimizer.step()
             scheduler.step()
-            total += loader.mean(loss).item()
+            total += loss.item()
         hvd.print_rank0(f"epoch {epoch}: loss {total / len(loader):.3f}")
 
 

@@ -55,18 +55,19 @@ def train(model: nn.Module, text: torch.Tensor) -> None:
     sequences = text.unfold(0, CONTEXT + 1, 1)
     sampler = RandomSampler(sequences, replacement=True, num_samples=STEPS * BATCH_SIZE)
     loader = hvd.wrap_loader(DataLoader(sequences, BATCH_SIZE, sampler=sampler), optimizer)
-    averages = hvd.MetricAverager("loss")
+    total = 0.0
     for step, batch in enumerate(loader, 1):
         optimizer.zero_grad()
-        loss = compute_loss(model, batch)
+        # The outputs are large, so the ranks combine their losses instead of gathering them.
+        loss = loader.mean(compute_loss(model, batch), with_grad=True)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         scheduler.step()
-        averages.update(loss=loss, count=loader.part_size)
+        total += loss.item()
         if step % 50 == 0:
-            hvd.print_rank0(f"step {step}: loss {averages.compute()['loss']:.2f}")
-            averages.reset()
+            hvd.print_rank0(f"step {step}: loss {total / 50:.2f}")
+            total = 0.0
 
 
 @torch.no_grad()

@@ -53,8 +53,8 @@ def readme_commands():
     blocks = [each for each in manual.ALL if (each.page, each.language) == ("README.md", "console")]
     lines = [line.removeprefix("$ ") for block in blocks for line in block.text.splitlines()]
     # The installation of the package takes the place of the commands that build a clone.
-    # test_manual_hosts.py runs the command for two hosts.
-    omitted = ("pip install", "make ", "horarun -H")
+    # test_manual_hosts.py runs the command for two hosts, and test_manual_commands.py verifies.
+    omitted = ("pip install", "make ", "horarun -H", "hora verify")
     return [line for line in lines if line and not line.startswith(omitted)]
 
 

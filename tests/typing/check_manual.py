@@ -23,16 +23,15 @@ from support.package import manual  # noqa: E402
 # allows both, because an option of mypy would invalidate the cache of its other runs.
 IMPORTS = """\
 # mypy: allow-untyped-calls, allow-any-generics
-import os, random, numpy, torch
+import copy, os, random, numpy, torch
 from torch.utils.data import DataLoader
 from manual_names import *
 """
 # Maps a substring of a block to the statement that the block assumes.
 ASSUMED = {
     "DataLoader(val_set": "val_set = make_dataset()",
+    "DataLoader(train_set": "train_set = make_dataset()",
     "in batches[": "batches = make_batches()",
-    "next(batches": "batches = iter(loader)",
-    '"scheduler": scheduler': "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5)",
 }
 
 

@@ -31,7 +31,6 @@ def make_batches() -> list[Batch]:
 
 
 dataset = make_dataset()
-whole_batches = make_batches()
+whole_batches = own_batches = make_batches()
 class_weights = torch.ones(3)
 path = "checkpoint.pt"
-most_steps = 10

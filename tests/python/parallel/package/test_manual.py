@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import re
+from contextlib import suppress
 from copy import deepcopy
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ import torch.distributed as dist
 from support.package import manual
 from support.package.example_env import ExampleEnv
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, Subset
 
 pytestmark = pytest.mark.torch_version
 
@@ -63,7 +65,7 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
         if text.startswith("import hora.torch as hvd\n"):  # a script, which must start by itself
             hvd.shutdown()
             if block in manual.ALL:  # a diff omits the imports that do not change
-                for name in ("torch", "numpy", "math", "os", "random", "DataLoader"):
+                for name in ("copy", "torch", "numpy", "math", "os", "random", "DataLoader"):
                     del env.names[name]
         block.run(env.names, text.replace("/data/", f"{tmp_path}/").replace("< 90", "< 2"))
         if text.strip() in ('dist.init_process_group("hora")', 'dist.init_process_group("gloo")'):
@@ -133,9 +135,16 @@ def every_class(names):
 
 
 def weighs_samples(names):
-    """Returns whether the last weight is the number of samples in the last batch."""
-    batch = names["batch"]
-    return names["optimizer"]._reducer.weight == (0 if batch is None else len(batch[0]))
+    """Returns whether the last step's weight is the size of the batch; only rank 1 had one."""
+    is_last = names["hvd"].rank() == names["hvd"].size() - 1
+    expected = len(names["own_batches"][-1][0]) if is_last else 0
+    return names["batch"] is None and names["optimizer"]._reducer.weight == expected
+
+
+def counts_all_samples(names):
+    """Returns whether the validation has counted the correct predictions of the whole set."""
+    labels = names["val_set"][:][1]
+    return names["correct"] == (names["scores"].argmax(1) == labels).sum()
 
 
 def has_whole_loss(names):
@@ -154,14 +163,9 @@ EXPECTATIONS = {
     "random_split": lambda names: is_same_on_all_ranks(names, names["val_set"].indices),
     "ReduceLROnPlateau": lambda names: is_same_on_all_ranks(names, names["val_loss"]),
     "set_weight(0 if": weighs_samples,
-    "val_loader.sum": lambda names: (
-        names["correct"] == (torch.tensor(names["predictions"]) == names["val_set"][:][1]).sum()
-    ),
     "in whole_batches": has_whole_loss,
     '"loss.txt"': lambda names: os.path.exists("loss.txt") == names["hvd"].is_primary(),
-    "val_loader.gather": lambda names: (
-        names["predictions"] == names["model"](names["val_set"][:][0]).argmax(1).tolist()
-    ),
+    "val_loader.gather": counts_all_samples,
     "total / len(loader)": lambda names: round(names["total"] / len(names["loader"]), 4) == 0.6532,
     "total = h": lambda names: torch.equal(
         names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)
@@ -204,6 +208,57 @@ def test_recipe_without_a_loader_trains_a_language_model_as_one_process_does(hvd
         reference.step()
         assert found == pytest.approx(loss.item())
     torch.testing.assert_close(model.weight, original.weight)
+
+
+def run_training_guide(hvd, folder, last_block, epochs_before_failure=None):
+    """Runs the guide's blocks in order and in one namespace. Returns it and each step's noise."""
+
+    def train_step(batch):
+        if epochs_before_failure == names.get("epoch") and "stateful" in names:
+            raise InterruptedError
+        noises.append(torch.randn_like(batch[0]))
+        names["optimizer"].zero_grad()
+        env.loss_of(batch[0] + noises[-1]).backward()
+        names["optimizer"].step()
+
+    env, noises = ExampleEnv(hvd, "set_weight", folder), []
+    names = env.names
+    names |= {"train_step": train_step, "whole_batches": DataLoader(names["dataset"], 16)}
+    names["make_dataset"] = lambda: Subset(names["dataset"], range(60))
+    names["batches"] = names["batches"][:3]
+    for block in manual.python(""):
+        if block.page == "docs/guides/training.md":
+            noises.clear()
+            with suppress(InterruptedError):
+                block.run(names)
+            if last_block in block.text:
+                break
+    return names, noises
+
+
+@CPU
+@pytest.mark.ranks(2)
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_blocks_of_the_training_guide_run_in_their_order(hvd, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    names, _ = run_training_guide(hvd, tmp_path, "own_batches")
+    for name in "model", "ema":
+        assert is_same_on_all_ranks(names, names[name].head.weight.tolist())
+
+
+@CPU
+@pytest.mark.ranks(2)
+def test_job_that_resumes_by_the_training_guide_equals_an_uninterrupted_one(
+    hvd, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    expected, all_noises = run_training_guide(hvd, tmp_path, "stateful")
+    (folder := tmp_path / "interrupted").mkdir()
+    _, first = run_training_guide(hvd, folder, "stateful", epochs_before_failure=3)
+    found, rest = run_training_guide(hvd, folder, "stateful")
+    assert first and rest and not is_same_on_all_ranks(found, rest[0].tolist())
+    torch.testing.assert_close(first + rest, all_noises, rtol=0, atol=0)
+    torch.testing.assert_close(found["model"].state_dict(), expected["model"].state_dict())
 
 
 @CPU

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 import random
 import re
 from collections import OrderedDict
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -63,9 +63,10 @@ class ExampleEnv:
         dataset = TensorDataset(samples, labels)
         self.names: dict[str, Any] = {
             "__name__": "manual", "hora": hora, "hvd": hvd, "torch": torch,
-            "numpy": numpy, "math": math, "os": os, "random": random, "DataLoader": DataLoader,
+            "copy": copy, "numpy": numpy, "math": math, "os": os, "random": random,
+            "DataLoader": DataLoader, "train_set": dataset,
             "DistributedDataParallel": DistributedDataParallel,
-            "Net": Net, "model": model, "original": deepcopy(model),
+            "Net": Net, "model": model, "original": copy.deepcopy(model),
             "optimizer": torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
             "dataset": dataset, "labels": labels, "counts": torch.bincount(labels),
             "val_set": Subset(dataset, range(13)), "download_dataset": lambda: None,
@@ -73,15 +74,12 @@ class ExampleEnv:
             "loader": DataLoader(dataset, batch_size=16, shuffle=True),
             "class_weights": torch.arange(1.0, CLASSES + 1),
             "sampler": hvd.elastic.ElasticSampler(dataset),
-            "batches": iter(batches) if "next(batches" in text else batches,
-            "most_steps": 2 + hvd.size(), "batch": batches[0], "inputs": inputs,
+            "batches": batches, "own_batches": batches, "batch": batches[0], "inputs": inputs,
             "targets": torch.randint(CLASSES, (len(inputs),), generator=generator),
             "loss_of": self.loss_of, "train_step": self.train_step, "make_model": self.make_model,
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),
         }  # fmt: skip
-        if text.startswith("model.load_state_dict("):  # continues an example that saves the model
-            hvd.save_on_primary(model.state_dict(), self.names["path"])
         if "whole_batches" in text:  # the last batch leaves rank 1 without a sample
             self.names["whole_batches"] = DataLoader(dataset, SAMPLES - 1)
             model.eval()  # BatchNorm cannot train on one sample
@@ -90,8 +88,6 @@ class ExampleEnv:
             self.names["optimizer"] = hvd.wrap_optimizer(self.names["optimizer"], model)
         if "wrap_loader(loader" not in text:
             self.names["loader"] = hvd.wrap_loader(self.names["loader"])
-        if '"scheduler": scheduler' in text:
-            self.names["scheduler"] = torch.optim.lr_scheduler.StepLR(self.names["optimizer"], 5)
         self._batches = batches
         self.names["loss"] = self.loss_of(batches[0])
 
