@@ -213,9 +213,11 @@ class Job:
     def _recover(self, failed: Sequence[Rank]) -> list[Rank]:
         """Reports and restarts failed ranks. Returns the failures that end the job."""
         failed = [rank for rank in failed if not rank.sent_signal]  # terminated as unneeded
-        for rank in failed:
-            if not rank.exit_report.is_secondary:
-                self._report_failure(rank)
+        causes = [rank for rank in failed if not rank.exit_report.is_secondary]
+        if causes:
+            self._outputs.show_hidden(causes[0].slot)
+        for rank in causes:
+            self._report_failure(rank)
         fatal = self._controller.recover(failed)
         if self._controller.is_recovering:
             self._print_hints()
@@ -310,6 +312,7 @@ class Job:
         rank = self._controller.find_root_cause(failed)
         self._root_cause_slot = rank.slot
         self._outputs.drain(rank.slot)  # its traceback should precede the launcher's message
+        self._outputs.show_hidden(rank.slot)
         if rank.is_running:
             self._running_root_cause = rank
             self._terminal.note(describe_running_failure(rank, self._spec.grace_s))
@@ -340,6 +343,7 @@ class Job:
     def _on_root_cause_exited(self, rank: Rank) -> None:
         """Uses the rank's exit code for the job, unless the rank announced one and was killed."""
         self._running_root_cause = None
+        self._outputs.show_hidden(rank.slot)
         if rank.exit_code and (rank.exit_code > 0 or rank.exit_report.exit_code is None):
             self._exit_code = self._report_failure(rank)
 

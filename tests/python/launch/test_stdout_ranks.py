@@ -1,4 +1,4 @@
-"""``--stdout-ranks`` hides the stdout of the other ranks, and the stderr of none."""
+"""``--stdout-ranks`` hides the stdout of the other ranks unless they fail, and no stderr."""
 
 from __future__ import annotations
 
@@ -38,6 +38,45 @@ print("now", hvd.rank(), "of", hvd.size())
     options = ("-H", "h1:1,h2:2", "--min-np=2", "--host-failures=1", "--stdout-ranks=0")
     _, out, err = launch(*options, sys.executable, "-c", code)
     assert out == ["[1] now 0 of 2"], err
+
+
+FAIL = ("sh", "-c", "echo from $RANK; [ $RANK = 1 ] || exit 0; seq 30; printf 'no data'; exit 2")
+
+
+@pytest.mark.parametrize(
+    ("options", "failures"),
+    [("-np 3", 1), ("-H localhost:1,h1:2", 1), ("-np 3 --max-restarts=1 --spares=0", 2)],
+)
+def test_last_hidden_lines_of_the_failed_rank_are_shown(ssh, launch, options, failures):
+    code, out, err = launch(*options.split(), "--stdout-ranks=0", *FAIL)
+    assert code == 2
+    assert set(out) <= {"[0] from 0"}
+    expected = [f"[1] {text}" for text in (*range(12, 31), "no data")]
+    assert [line for line in err.splitlines() if line.startswith("[")] == expected * failures
+    assert err.count("the last lines of rank 1 that --stdout-ranks has hidden") == failures
+
+
+def test_last_hidden_lines_are_shown_if_an_elastic_job_continues(ssh, launch):
+    code = f"""{BARE}
+import os
+hvd.init()
+if os.environ["RANK"] == "1":
+    print("no data")
+    os._exit(1)
+hvd.shutdown()
+hvd.init()
+"""
+    options = ("-H", "h1:1,h2:1", "--min-np=1", "--host-failures=1", "--stdout-ranks=0")
+    _, _, err = launch(*options, sys.executable, "-c", code)
+    assert err.count("[1] no data\n") == 1, err
+    assert "continuing with 1 rank" in err
+
+
+@pytest.mark.parametrize("options", ["--stdout-ranks=1", "--stdout-ranks=0 --quiet"])
+def test_shown_lines_are_not_repeated_and_quiet_shows_no_stdout(launch, options):
+    code, _, err = launch("-np", "2", *options.split(), *FAIL)
+    assert code == 2
+    assert "no data" not in err
 
 
 @pytest.mark.parametrize("value", ["x", "-1", "3-1", "0,", "0-"])

@@ -93,6 +93,7 @@ class RankStream:
         self.is_open = True
         self.is_shown = style.shows(rank, fd)
         self.tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
+        self._hidden: deque[bytes] = deque(maxlen=_TAIL_LINES)  # the last lines that were not shown
         self._rank = rank
         self._fd = fd
         self._style = style
@@ -127,6 +128,14 @@ class RankStream:
         self._prompt_stamp = self._prompt_stamp or self._stamp()
         self._terminal.line(self._fd, self._decorate(self._lines.pending.removesuffix(b"\r")), b"")
 
+    def take_hidden(self) -> list[bytes]:
+        """Returns the last hidden lines, including an unfinished one, and forgets them."""
+        for line in [] if self.is_shown else self._lines.flush():
+            self._show(line)
+        lines = [text.decode(errors="replace").encode() for text in self._hidden]
+        self._hidden.clear()
+        return lines
+
     def close(self) -> None:
         """Shows the unfinished line and closes the file."""
         lines = self._lines.flush()
@@ -151,6 +160,8 @@ class RankStream:
         self._overwritten = b""
         if not line.overwritten:
             self.tail.append(text)
+            if not self.is_shown:
+                self._hidden.append(text)
         if not self.is_shown:
             return
         if self._rank == 0:
@@ -270,6 +281,18 @@ class RankOutputs:
     def drain(self, rank: int) -> None:
         """Shows the remaining output of an exited rank."""
         self._pipes.drain(rank)
+
+    def show_hidden(self, rank: int) -> None:
+        """Writes the last lines of a failed rank that ``--stdout-ranks`` has hidden to stderr."""
+        stream = self._streams.get((rank, STDOUT))
+        if stream is None or self._style.quiet:
+            return
+        self.drain(rank)
+        if lines := stream.take_hidden():
+            self._terminal.note(f"the last lines of rank {rank} that --stdout-ranks has hidden:")
+        prefix = _prefix(rank, STDOUT, self._terminal.is_tty(STDERR)) if self._style.prefix else b""
+        for line in lines:
+            self._terminal.line(STDERR, prefix + line)
 
     def finish(self) -> None:
         """Shows all remaining output. Call it once no process holds the pipes' write ends."""
