@@ -19,6 +19,7 @@ def remote_python(tmp_path):
     """The interpreter of a host whose login sets some variables itself."""
     python = tmp_path / "python"
     exports = "export DATA_DIR=/remote LR=0.1 OMP_SCHEDULE=remote XLA_FLAGS=remote"
+    exports += " SLURM_TRES_PER_TASK=cpu=8"
     python.write_text(f'#!/bin/sh\n[ -n "$RANK" ] || {exports}\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
     return str(python)
@@ -52,6 +53,13 @@ def test_value_of_the_remote_host_is_kept_and_named(ssh, launch, remote_python):
     assert (env["DATA_DIR"], env["LR"], env["OMP_SCHEDULE"]) == ("/remote", "0.5", "static")
     assert "hora: one: the ranks there keep their host's own value of DATA_DIR, which" in err
     assert "s3cr3t" not in err and "/remote" not in err
+
+
+def test_variables_of_a_slurm_step_cause_no_warning(ssh, launch, remote_python):
+    options = ("--remote-python", remote_python)
+    env, err = remote_environment(launch, *options, SLURM_TRES_PER_TASK="cpu=4")
+    assert env["SLURM_TRES_PER_TASK"] == "cpu=8"
+    assert "own value" not in err
 
 
 def test_remote_rank_gets_the_settings_of_frameworks(ssh, launch, remote_python):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -182,13 +183,16 @@ def rank_environment(
 
 def slurm_task_environment(job: Mapping[str, str], topology: RankTopology) -> dict[str, str]:
     """Returns the variables that srun would set for this rank, given those of its agent."""
-    values = {
+    cpus = max(1, int(job.get("SLURM_CPUS_PER_TASK", "1")) // topology.local_size)
+    values: dict[str, int | str] = {
         "PROCID": topology.rank,
         "LOCALID": topology.local_rank,
         "NODEID": topology.host,
         "NTASKS": topology.size,
         "NPROCS": topology.size,
         "NTASKS_PER_NODE": topology.local_size,
-        "CPUS_PER_TASK": max(1, int(job.get("SLURM_CPUS_PER_TASK", "1")) // topology.local_size),
+        "CPUS_PER_TASK": cpus,
     }
-    return {f"SLURM_{name}": str(number) for name, number in values.items()}
+    if resources := job.get("SLURM_TRES_PER_TASK"):  # an srun in the rank rejects two CPU counts
+        values["TRES_PER_TASK"] = re.sub(r"(?<=\bcpu[=:])\d+", str(cpus), resources)
+    return {f"SLURM_{name}": str(value) for name, value in values.items()}

@@ -27,8 +27,8 @@ _OF_ONE_TASK = re.compile(
 )
 # Terraform shares TensorFlow's prefix, and keeps credentials in these variables.
 _OF_TERRAFORM = re.compile(r"TF_(VAR|TOKEN|API|HTTP|CLI|CLOUD)_")
-# Every login sets these variables, so a different value needs no warning.
-_SET_BY_LOGIN = frozenset({"HOME", "USER", "LOGNAME", "SHELL", "MAIL", "TERM", "LS_COLORS"})
+# Every login or job step sets these variables, so a different value needs no warning.
+_SET_BY_SESSION = re.compile(r"HOME|USER|LOGNAME|SHELL|MAIL|TERM|LS_COLORS|(SLURMD?|SRUN)_\w+")
 # Open MPI's -x overrides the value of a remote host, so a default is sent under another name.
 _DEFAULT_PREFIX = "_HORA_DEFAULT_"
 
@@ -59,7 +59,7 @@ def describe_conflicts(exported: Mapping[str, str], own: Mapping[str, str]) -> l
     names = sorted(
         name
         for name, value in exported.items()
-        if own.get(name, value) != value and name not in _SET_BY_LOGIN
+        if own.get(name, value) != value and not _SET_BY_SESSION.fullmatch(name)
     )
     if not names:
         return []
