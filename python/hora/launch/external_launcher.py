@@ -21,11 +21,7 @@ from hora.launch.options.host_options import hosts_and_size, split_option_value
 from hora.launch.options.host_warnings import check_hosts
 from hora.launch.options.hosts import Host
 from hora.launch.options.python_command import is_this_python
-from hora.launch.options.slurm_allocation import (
-    per_node_options,
-    srun_with_options,
-    without_task_counts,
-)
+from hora.launch.options.slurm_allocation import srun_with_options, step_of_ranks
 from hora.launch.ranks.environment import forwarded_environment, without_outer_launcher
 from hora.launch.ranks.exported_variables import encode_defaults, exported_variables
 from hora.launch.ranks.hash_seed import hash_seed_setting
@@ -49,6 +45,8 @@ _CONTAINER_RUNTIMES = (
     "podman",
     "docker",
 )
+_IMPORT_FAILED = "hora-import-failed"
+_IMPORT_CHECK = f'"$0" -c "import hora.cli.exec_task" || echo {_IMPORT_FAILED}'
 _MPI_RANK_PREFIXES = ("OMPI_COMM_WORLD_", "PMI_", "MPI_LOCAL", "PMIX_")
 
 
@@ -95,20 +93,16 @@ def srun_command(
     defaults = {"PYTHONUNBUFFERED": "1"}
     environment = {**defaults, **without_outer_launcher(os.environ), **settings}
     environment |= (seed := hash_seed_setting(environment))
-    options = ["--kill-on-bad-exit=1", "--distribution=block"]
-    if args.size:
-        options.append(f"--ntasks={args.size}")
     if args.per_node and not args.per_node.isdigit():
         raise UsageError(
             f"--nproc-per-node {args.per_node} with --slurm: give a number, because the compute "
             "nodes may have other devices than this host"
         )
-    if args.per_node:
-        options += per_node_options(int(args.per_node), args.size)
-        environment = without_task_counts(environment)
-    if not args.no_prefix:
-        options.append("--label")
-    options += split_option_value("--slurm-options", args.slurm_options)
+    given = split_option_value("--slurm-options", args.slurm_options)
+    per_node = int(args.per_node) if args.per_node else None
+    step, environment = step_of_ranks(args.size, per_node, given, environment)
+    label = [] if args.no_prefix else ["--label"]
+    options = ["--kill-on-bad-exit=1", "--distribution=block", *step, *label, *given]
     argv = srun_with_options(options, {**defaults, **seed, **settings})
     return _with_hora_exec([*argv, "--"], command, environment, args)
 
@@ -187,13 +181,15 @@ def _with_hora_exec(
     if not obstacle and python != command[0] and not args.dry_run:
         # No timeout: srun waits for resources, as it does for the job itself.
         check = subprocess.run(
-            [*launcher, python, "-c", "import hora.cli.exec_task"],
+            [*launcher, "sh", "-c", _IMPORT_CHECK, python],
             env=environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             check=False,
         )
-        obstacle = f"{python} could not import hora on all hosts" if check.returncode else ""
+        # If the launcher itself has failed, it fails again for the job and prints its own error.
+        if _IMPORT_FAILED.encode() in check.stdout:
+            obstacle = f"{python} could not import hora on all hosts"
     if obstacle:
         warning = (
             f"the ranks do not get RANK and torchrun's other variables, because {obstacle}. If "

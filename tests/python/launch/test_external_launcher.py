@@ -90,9 +90,16 @@ def test_tasks_start_through_hora_exec(mpirun_args, flags):
     ids=["without hora", "several programs", "container"],
 )
 def test_tasks_start_directly_where_hora_exec_cannot_run(mpirun_args, tmp_path, command, cause):
-    (tmp_path / "mpirun").write_text('#!/bin/sh\necho HYDRA\n[ "$1" = --version ]\n')
+    (tmp_path / "hora.py").write_text("raise SystemExit(1)")
+    run_task = f'shift 2; cd {tmp_path}; exec "$@"'
+    (tmp_path / "mpirun").write_text(f'#!/bin/sh\n[ "$1" = -np ] || exec echo HYDRA\n{run_task}\n')
     (tmp_path / "apptainer").touch(0o755)
     external = parse_command_line(["--mpi", "-np", "2", "--no-prefix", *command], "horarun")
     assert external.argv[1:] == ["-np", "2", *command]
     (warning,) = external.warnings
     assert f"do not get RANK and torchrun's other variables, because {cause}" in warning
+
+
+def test_failure_of_the_launcher_is_not_reported_as_a_failed_import(mpirun_args, tmp_path):
+    (tmp_path / "mpirun").write_text('#!/bin/sh\necho HYDRA\n[ "$1" = --version ]\n')
+    assert parse_command_line(["--mpi", "-np", "2", "true"], "horarun").warnings == []

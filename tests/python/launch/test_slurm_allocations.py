@@ -30,8 +30,9 @@ def parse(tmp_path, monkeypatch):
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
 
-    def parse(allocation, *options):
-        for name, value in {"SLURM_JOB_ID": "7", **allocation.environment}.items():
+    def parse(allocation, *options, is_recent=False):
+        variables = allocation.recent_environment if is_recent else allocation.environment
+        for name, value in {"SLURM_JOB_ID": "7", **variables}.items():
             monkeypatch.setenv(name, value)
         argv = ["--slurm", *allocation.horarun.split(), *options, sys.executable]
         return parse_command_line(argv, "horarun")
@@ -70,9 +71,33 @@ def test_srun_decides_the_effect_of_cpus_per_task(parse, monkeypatch):
     assert tuple(parse(find("-N2 --exclusive"), "--max-restarts=1").layout.sizes) == (4, 4)
 
 
-def test_step_of_an_agent_requests_the_gpus_of_its_node(parse):
+@pytest.mark.parametrize(("status", "option"), [(0, "--gpus-per-node"), (1, "--gpus")])
+def test_agents_request_their_gpus_with_an_option_that_srun_accepts(
+    parse, tmp_path, status, option
+):
+    (tmp_path / "srun").write_text(f"#!/bin/sh\nexit {status}\n")
     hosts = parse(find("-N2 --gpus=4"), "--max-restarts=1").cluster.hosts
-    assert [host.srun[-1] for host in hosts] == ["--gpus=3", "--gpus=1"]
+    assert [host.srun[-1] for host in hosts] == [f"{option}=3", f"{option}=1"]
+
+
+@pytest.mark.parametrize("is_recent", [False, True])
+def test_ranks_share_the_cpus_and_gpus_of_fewer_tasks(parse, is_recent):
+    allocation = find("-N2 --ntasks-per-node=1 -c8 --gpus-per-task=2")
+    command = parse(allocation, "-np", "4", is_recent=is_recent)
+    assert {"--overcommit", "--gpus=4"} <= set(command.argv)
+    requests = {name: value for name, value in command.environment.items() if "_PER_TASK" in name}
+    assert requests == {"SLURM_CPUS_PER_TASK": "4"}
+
+
+def test_ranks_keep_the_requests_of_their_tasks(parse):
+    allocation = find("-N2 --ntasks-per-node=1 -c8 --gpus-per-task=2")
+    command = parse(allocation, "-np", "2", is_recent=True)
+    assert not any(each.startswith(("--overcommit", "--gpus")) for each in command.argv)
+    assert allocation.recent_environment.items() <= command.environment.items()
+
+
+def test_max_np_adds_no_more_ranks_than_cpus(parse):
+    assert parse(find("-N2"), "-np", "4", "--min-np=1", "--max-np=8").layout.size == 2
 
 
 @pytest.mark.parametrize(

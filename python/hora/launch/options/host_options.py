@@ -94,7 +94,8 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
         )
     if args.slurm:
         options = split_option_value("--slurm-options", args.slurm_options)
-        hosts = allocated_hosts(options, args.size, args.max_size or args.min_size or 1)
+        wanted = args.max_size or args.min_size or 1
+        hosts = allocated_hosts(options, args.size, wanted, may_overcommit=not args.max_size)
     elif script:
         timeout_s = get_seconds(ELASTIC_TIMEOUT, {**os.environ, **settings_from_args(args)})
         hosts = script.wait_for(args.min_size or args.size or 1, timeout_s)

@@ -7,6 +7,7 @@ node. Both ways must result in the same number of ranks.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
 import shutil
@@ -28,12 +29,13 @@ _INCOMPATIBLE_FLAGS = {
 }
 # The requests of the job that srun reads from its environment, and applies to each step.
 _TASK_COUNTS = ("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_GPU")
+_CPUS_PER_TASK = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK")
 _GPU_REQUESTS = (
     "SLURM_GPUS", "SLURM_GPUS_PER_TASK", "SLURM_GPUS_PER_SOCKET", "SLURM_NTASKS_PER_GPU",
     "SLURM_CPUS_PER_GPU", "SLURM_MEM_PER_GPU", "SLURM_GPU_BIND", "SLURM_TRES_PER_TASK",
     "SLURM_TRES_BIND",
 )  # fmt: skip
-_NODE_DETAILS = re.compile(r" Nodes=(\S+) CPU_IDs=\S* Mem=\S* GRES=(\S*)")
+_NODE_DETAILS = re.compile(r"\bNodes=(\S+) CPU_IDs=\S* Mem=\S* GRES=(\S*)")
 _GPU_COUNT = re.compile(r"(?:^|,)gpu(?::[^:(,]+)?:(\d+)")  # as in gpu:a100:2(IDX:0,2)
 # By default, srun follows sbatch --export, and then drops the variables that horarun has set.
 _STEP_OPTIONS = ("--mpi=none", "--export=ALL")
@@ -76,23 +78,77 @@ def srun_with_options(options: Sequence[str], variables: Iterable[str]) -> list[
     return argv
 
 
-def per_node_options(ranks: int, size: int | None) -> list[str]:
-    """Returns the options for ``ranks`` tasks on each node. srun needs ``without_task_counts``."""
+def step_of_ranks(
+    size: int | None, per_node: int | None, given: Sequence[str], environ: Mapping[str, str]
+) -> tuple[list[str], dict[str, str]]:
+    """Returns srun's options and environment for ``-np`` and ``--nproc-per-node``.
+
+    ``given`` are the user's options. If a node gets more ranks than it has tasks, its ranks share
+    its CPUs and GPUs. srun would otherwise apply the request for one task to each of them.
+    """
     nodes = int(os.environ.get("SLURM_JOB_NUM_NODES") or 1)
     tasks = native.parse_slurm_counts(os.environ.get("SLURM_TASKS_PER_NODE", ""), nodes)
-    if ranks <= min(tasks, default=ranks):
+    options = [f"--ntasks={size}"] if size else []
+    if per_node:
+        environ = _without(environ, _TASK_COUNTS)  # srun would prefer them to --ntasks-per-node
+        options += _per_node_options(per_node, size, tasks)
+    if not tasks or not (size or per_node):
+        return options, dict(environ)
+    tasks = _requested_tasks(len(tasks)) or tasks
+    if (per_node or 0) <= min(tasks) and (size or 0) <= sum(tasks):
+        return options, dict(environ)
+    cpus = native.parse_slurm_counts(os.environ.get("SLURM_JOB_CPUS_PER_NODE", ""), nodes) or tasks
+    ranks = [per_node] * len(cpus) if per_node else _overcommit(size or 0, cpus)
+    cpus_per_rank = min(count // each for count, each in zip(cpus, ranks, strict=True) if each)
+    environ = _with_cpus_per_task(_without(environ, ["SLURM_NTASKS_PER_NODE"]), cpus_per_rank)
+    if (per_task := _gpus_per_task()) and not _requests_gpus(given):
+        gpus = list(_gpus_by_node().values())
+        if any(per_task * each > count for count, each in zip(gpus, ranks, strict=False)):
+            environ = _without(environ, _GPU_REQUESTS)
+            is_even = len(set(gpus)) == 1
+            options.append(f"--gpus-per-node={gpus[0]}" if is_even else f"--gpus={sum(gpus)}")
+    return [*options, "--overcommit"], environ
+
+
+def _per_node_options(ranks: int, size: int | None, tasks: Sequence[int]) -> list[str]:
+    """Returns the options for ``ranks`` tasks on each node, whose allocation has ``tasks``."""
+    fits = ranks <= min(tasks, default=ranks)
+    if fits or len(set(tasks)) == 1 or size not in (None, ranks * len(tasks)):
         return [f"--ntasks-per-node={ranks}"]
-    if len(set(tasks)) == 1 or size not in (None, ranks * nodes):
-        return [f"--ntasks-per-node={ranks}", "--overcommit"]
     # Every other distribution moves tasks to the nodes that have more CPUs.
     names = [name for name in _query("scontrol", "show", "hostnames") for _ in range(ranks)]
-    placement = ["--distribution=arbitrary", f"--nodelist={','.join(names)}"]
-    return [f"--ntasks={len(names)}", "--overcommit", *placement]
+    return [f"--ntasks={len(names)}", "--distribution=arbitrary", f"--nodelist={','.join(names)}"]
 
 
-def without_task_counts(environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns ``environ`` without the counts that srun would prefer to ``--ntasks-per-node``."""
-    return _without(environ, _TASK_COUNTS)
+def _with_cpus_per_task(environ: Mapping[str, str], limit: int) -> dict[str, str]:
+    """Returns ``environ`` with at most ``limit`` CPUs per task, and at least one."""
+    changed = dict(environ)
+    for name in _CPUS_PER_TASK:
+        if (count := environ.get(name, "")).isdecimal():
+            changed[name] = str(max(1, min(limit, int(count))))
+    # srun rejects two different counts, and restores this one from the other.
+    resources = changed.pop("SLURM_TRES_PER_TASK", "").split(",")
+    if others := [each for each in resources if each and not re.match("cpu[=:]", each)]:
+        changed["SLURM_TRES_PER_TASK"] = ",".join(others)
+    return changed
+
+
+def _gpus_per_task() -> float:
+    """Returns the job's request of GPUs for each task, or 0."""
+    if (tasks := os.environ.get("SLURM_NTASKS_PER_GPU", "")).isdecimal():
+        return 1 / max(1, int(tasks))
+    resources = os.environ.get("SLURM_TRES_PER_TASK", "").split(",")
+    requests = ",".join(each for each in resources if "gpu" in each)
+    # Slurm 22.05 sets only the second variable. A count may follow a type, as in a100:2.
+    requests = requests or os.environ.get("SLURM_GPUS_PER_TASK", "")
+    return sum(map(int, re.findall(r"(\d+)(?:,|$)", requests)))
+
+
+def _requests_gpus(options: Sequence[str]) -> bool:
+    """Returns whether srun's options request GPUs. srun rejects some pairs of such requests."""
+    names = ("-G", "--gpus", "--gpus-per-node", "--gpus-per-socket", "--gpus-per-task")
+    resources = _option_value(options, "--gres") + _option_value(options, "--tres-per-task")
+    return bool(_option_value(options, *names)) or "gpu" in resources
 
 
 def agent_step_environment(environ: Mapping[str, str]) -> dict[str, str]:
@@ -105,11 +161,14 @@ def gpu_requests(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: environ[name] for name in _GPU_REQUESTS if name in environ}
 
 
-def allocated_hosts(options: Sequence[str], size: int | None, wanted: int) -> tuple[Host, ...]:
+def allocated_hosts(
+    options: Sequence[str], size: int | None, wanted: int, *, may_overcommit: bool
+) -> tuple[Host, ...]:
     """Returns the live nodes. Each node's agent gets its own job step. Raises UsageError.
 
-    ``size`` is the value of ``-np``. If the job has requested no number of tasks, the nodes get at
-    least ``wanted`` slots in total, as far as they have CPUs.
+    ``size`` is the value of ``-np``, which may exceed the CPUs only with ``may_overcommit``. If the
+    job has requested no number of tasks, the nodes get at least ``wanted`` slots in total, as far
+    as they have CPUs.
     """
     one_task = (slurm_program("srun"), "--nodes=1", "--ntasks=1", "--ntasks-per-node=1")
     _validate_agent_options(options)
@@ -124,14 +183,40 @@ def allocated_hosts(options: Sequence[str], size: int | None, wanted: int) -> tu
     if not tasks or (size or 0) > sum(tasks):
         usable = [count * (name in alive) for name, count in zip(names, cpus, strict=True)]
         total = max(size, len(alive)) if size else max(wanted, _default_tasks(len(alive), options))
-        tasks = _distribute(total, usable)
-    gpus = _gpus_by_node() if gpu_requests(os.environ) else {}
-    hosts = []
-    for name, slots, count in zip(names, tasks, cpus, strict=True):
-        step = [*one_task, "--overlap", *_STEP_OPTIONS, f"--nodelist={name}", f"-c{count}"]
-        step += [f"--gpus={gpus[name]}"] if gpus.get(name) else []
-        hosts.append(Host(name, slots, srun=(*step, *options)))
-    return tuple(host for host in hosts if host.name in alive)
+        tasks = (_overcommit if size and may_overcommit else _distribute)(total, usable)
+    steps = {
+        name: [*one_task, "--overlap", *_STEP_OPTIONS, f"--nodelist={name}", f"-c{count}"]
+        for name, count in zip(names, cpus, strict=True)
+        if name in alive
+    }
+    if gpu_requests(os.environ) and not _requests_gpus(options):
+        steps = _with_gpus(steps)
+    return tuple(
+        Host(name, slots, srun=(*steps[name], *options))
+        for name, slots in zip(names, tasks, strict=True)
+        if name in alive
+    )
+
+
+def _with_gpus(steps: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Adds the GPUs of its node to the step of each agent. May run a step.
+
+    If the nodes have different numbers, no option works on all releases. Slurm 24.11 never starts
+    a step with ``--gpus`` on a node with fewer GPUs, and 22.05 rejects ``--gpus-per-node`` on a
+    node with more.
+    """
+    gpus = _gpus_by_node()
+    counts = {name: gpus[name] for name in steps if gpus.get(name)}
+    option = "--gpus-per-node"
+    if counts and len(set(gpus.values())) > 1:
+        largest = max(counts, key=counts.__getitem__)
+        trial = [*steps[largest], f"{option}={counts[largest]}", "--", "true"]
+        if _run(trial, agent_step_environment(os.environ)).returncode:
+            option = "--gpus"
+    return {
+        name: [*step, f"{option}={counts[name]}"] if name in counts else step
+        for name, step in steps.items()
+    }
 
 
 def _gpus_by_node() -> dict[str, int]:
@@ -184,7 +269,7 @@ def _default_tasks(nodes: int, options: Sequence[str]) -> int:
     """Returns the number of tasks that srun starts if the job requests none. May run a step."""
     if (per_node := _option_value(options, "--ntasks-per-node")).isdecimal():
         return nodes * int(per_node)
-    is_inherited = os.environ.keys() & {"SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK"}
+    is_inherited = os.environ.keys() & _CPUS_PER_TASK
     if not is_inherited and not any(each.startswith(("-c", "--cpus-per-t")) for each in options):
         return nodes
     # --cpus-per-task changes the default, and it depends on Slurm's release whether srun inherits
@@ -202,16 +287,31 @@ def _distribute(total: int, limits: Sequence[int]) -> list[int]:
     return counts
 
 
+def _overcommit(total: int, cpus: Sequence[int]) -> list[int]:
+    """Distributes ``total`` tasks like srun, with as few tasks on each CPU as possible."""
+    per_cpu = math.ceil(total / max(1, sum(cpus)))
+    return _distribute(total, [count * per_cpu for count in cpus])
+
+
 def _without(environ: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
     return {name: value for name, value in environ.items() if name not in names}
 
 
-def _query(program: str, *arguments: str) -> list[str]:
-    argv = [slurm_program(program), *arguments]
+def _run(argv: Sequence[str], environ: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
     with reraising((OSError, subprocess.TimeoutExpired), UsageError, "--slurm: "):
-        result = subprocess.run(
-            argv, capture_output=True, text=True, timeout=_QUERY_TIMEOUT_S, check=False
+        return subprocess.run(
+            argv,
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=_QUERY_TIMEOUT_S,
+            check=False,
         )
+
+
+def _query(program: str, *arguments: str) -> list[str]:
+    result = _run([slurm_program(program), *arguments], os.environ)
     if result.returncode or not result.stdout.strip():
         raise UsageError(f"--slurm: {program} names no node: {result.stderr.strip()}")
     return result.stdout.split()

@@ -132,9 +132,13 @@ class AgentLink:
             pipe.close()
         self.error = self.error or self._describe_exit(code)
 
-    def _describe_exit(self, code: int) -> str:
+    def stderr_lines(self) -> list[str]:
+        """Returns the last lines that the process has written to stderr."""
         lines = [line.strip() for line in self._stderr_tail.decode(errors="replace").splitlines()]
-        lines = [line for line in lines if line and not line.startswith('Try "srun --help"')]
+        return [line for line in lines if line and not line.startswith('Try "srun --help"')]
+
+    def _describe_exit(self, code: int) -> str:
+        lines = self.stderr_lines()
         reason = lines[-1] if lines else ""
         if not reason and self._reader.noise:
             reason = f"it printed {self._reader.noise[:60].decode(errors='replace')!r}"

@@ -143,10 +143,12 @@ class Preflight:
         """Describes the stage in which a host has timed out."""
         if agent.stage is Stage.CONNECTING:
             ssh = self._ssh
+            # srun prints why it waits to start a step.
+            reasons = agent.link.stderr_lines()[-1:] if agent.link and agent.host.srun else []
             return (
                 f"no answer from hora there within {ssh.hello_timeout_s:g} s "
                 f"(--connect-timeout {ssh.connect_timeout_s:g}, and {LOGIN_TIMEOUT_S:g} for the "
-                "login, the shell and Python)"
+                f"login, the shell and Python){''.join(f': {each}' for each in reasons)}"
             )
         return f"its checks timed out after {self._check_timeout_s:g} s"
 

@@ -100,6 +100,7 @@ except hvd.HoraError as error:
     ["SLURM_STEP_NUM_TASKS=many", "SLURM_PROCID=x", "SLURM_PROCID", "HORA_HEARTBEAT_SECONDS=soon",
      "another key"],
 )  # fmt: skip
+@pytest.mark.allow_stderr("rejected a connection")
 def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, setting):
     # The errors must not depend on these timeouts.
     rank_env |= {"HORA_HEARTBEAT_SECONDS": "600", "HORA_START_TIMEOUT_SECONDS": "600"}
@@ -120,6 +121,7 @@ def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, se
     assert all(name in text and expected in text for text in found)
 
 
+@pytest.mark.allow_stderr("runs on 1 of the 2 hosts")
 def test_cyclic_distribution_works(slurm, tmp_path, rank_env):
     """The nodes of this cluster have one address, so hora finds that the ranks share a host."""
     options = ("--overcommit", "-N", "2", "-n", "4", "-m", "cyclic")
@@ -169,8 +171,11 @@ def test_both_ways_of_starting_have_the_same_ranks(slurm, tmp_path, allocation):
     code, out, err = slurm.run(*argv, "--wrap", " && ".join(lines))
     assert code == 0, err
     assert slurm.wait_for_job(out.strip(), 120) == "COMPLETED", (tmp_path / "log").read_text()
-    recorded = {f"{name}={value}" for name, value in allocation.environment.items()}
-    assert recorded <= set((tmp_path / "env").read_text().splitlines())
+    notes = re.findall("hora: .*", (tmp_path / "log").read_text())
+    assert [note for note in notes if "the store listens on" not in note] == []
+    actual = dict(line.partition("=")[::2] for line in (tmp_path / "env").read_text().splitlines())
+    recorded = (allocation.environment, allocation.recent_environment)
+    assert any(each.items() <= actual.items() for each in recorded), actual
     for name in ways:
         ranks = [line.split() for line in (tmp_path / name).read_text().splitlines()]
         assert {tuple(rank[1:3]) for rank in ranks} == {("0.1", "auth")}, name
@@ -178,6 +183,24 @@ def test_both_ways_of_starting_have_the_same_ranks(slurm, tmp_path, allocation):
         assert tuple(map(len, nodes)) == allocation.ranks, name
         gpus = tuple(len(set(",".join(node).split(",")) - {"none"}) for node in nodes)
         assert allocation.gpus in (None, gpus), name
+
+
+@pytest.mark.parametrize("way", ["", "--max-restarts=1 --spares=0"], ids=["tasks", "agents"])
+def test_ranks_share_the_cpus_of_a_task(slurm, rank_env, way):
+    report = ("sh", "-c", "echo $SLURM_CPUS_PER_TASK ${SLURM_TRES_PER_TASK:-cpu=4}")
+    launcher = (*HORARUN, "--slurm", "--no-prefix", "-np", "4", *way.split())
+    allocation = ("salloc", "-N2", "--ntasks-per-node=1", "-c8")
+    code, out, err = slurm.run(*allocation, *launcher, *report, env=rank_env)
+    assert (code, out) == (0, "4 cpu=4\n" * 4), err
+
+
+@pytest.mark.parametrize("way", ["", "--max-restarts=1"], ids=["tasks", "agents"])
+def test_error_of_srun_is_shown(slurm, rank_env, way):
+    launcher = (*HORARUN, "--slurm", "--slurm-options=--gpus-per-node=3", *way.split())
+    code, _, err = slurm.run("salloc", "-N2", "--gpus-per-node=1", *launcher, "true", env=rank_env)
+    assert code != 0
+    assert "srun: error: Unable to create step" in err
+    assert "import" not in err
 
 
 def test_agents_accept_counts_and_get_the_forwarded_variables_without_export(slurm, tmp_path):
