@@ -14,6 +14,7 @@ from torch.compiler import is_dynamo_compiling
 
 from hora._internal.script_warnings import warn
 from hora.errors import ErrorReason, MismatchError, UsageError
+from hora.process_sets import rank_in_set
 from hora.torch.loader.gradients import attach_gradient
 from hora.torch.loader.results import BatchResults
 from hora.torch.objects import allgather_object
@@ -149,7 +150,7 @@ def _restore(batch: BatchResults, gathered: GatherResult, own: torch.Tensor) -> 
         whole = whole.flatten().view(own.dtype).view(shape)
     if batch.check_weights is None or not needs_grad(own):
         return whole
-    rank, own_shape = batch.process_set.rank(), own.shape
+    (rank, _), own_shape = rank_in_set(batch.process_set), own.shape
     first, count = sum(gathered.rows[:rank]), gathered.rows[rank]
 
     def select(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
