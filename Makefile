@@ -230,6 +230,10 @@ test-systems: $(SETUP) ## As root, install and test hora on conda, Debian testin
 	@HORA_SETUP_SYSTEMS=1 tools/setup_system.sh test "$(PYTHON)"
 	tools/test_systems.sh $(SYSTEMS)
 
+test-slurm: $(INSTALL) ## As root, run the Slurm jobs on the Slurm of Debian 13 and of Debian unstable
+	@HORA_SETUP_SYSTEMS=1 tools/setup_system.sh test "$(PYTHON)"
+	tools/test_slurm.sh $(BIN)/python
+
 test-arm: $(SETUP) ## Run the kernel tests for aarch64 under qemu (installs a cross compiler as root)
 	@HORA_SETUP_ARM=1 tools/setup_system.sh test "$(PYTHON)"
 	tools/run_arm_tests.sh

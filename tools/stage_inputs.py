@@ -78,6 +78,13 @@ IGNORED: dict[str, tuple[str, ...]] = {
         *below("!csrc/hora", "kernels membership parameter_server"),
         "!tests/python/ecosystem/*kubernetes_cluster*",
     ),
+    # Its subject is the launcher and the rendezvous.
+    "test-slurm": (
+        *RELEASE_STAGE,
+        *TEST_FOLDERS,
+        *below("python/hora", "frameworks integrations keras ray ray_spark spark tensorflow torch"),
+        *("tests/python/ecosystem/*", "!csrc/hora/membership/*", "!tests/*/test_slurm.py"),
+    ),
     # Its subject is hora.torch and the integrations with other frameworks.
     "test-ecosystem": (
         *RELEASE_STAGE,

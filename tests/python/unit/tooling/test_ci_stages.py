@@ -20,7 +20,7 @@ RECORDS = Path("build/stage-inputs")
 PREPARATIONS = {"setup", "install", "install-ecosystem-ci", "build-cuda-simulator", "build-tsan-ci"}
 SOURCE_CHECKS = {"docs", "check-sources"}
 MANUAL_STAGES = {"test-manual", "test-manual-rest"}
-RELEASE_STAGES = {"test-slow", "test-ecosystem", "test-systems"}
+RELEASE_STAGES = {"test-slow", "test-slurm", "test-ecosystem", "test-systems"}
 CPP_STAGES = {"check-locks", "tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm"}
 STAGES = subprocess.check_output([ROOT / ".ci/run", "--list"], text=True).split()
 CODE_STAGES = set(STAGES) - MANUAL_STAGES
@@ -198,11 +198,15 @@ def test_stage_is_due_after_a_failure_and_after_a_change_of_the_makefile():
         ("docs/guides/training.md", SOURCE_CHECKS | MANUAL_STAGES),
         (".github/workflows/nightly.yml", SOURCE_CHECKS | {"test"}),
         ("tests/cpp/net/a_test.cc", SOURCE_CHECKS | CPP_STAGES | {"test"}),
-        ("python/hora/torch/optimizer/a.py", CODE_STAGES - CPP_STAGES - {"test-systems"}),
+        (
+            "python/hora/torch/optimizer/a.py",
+            CODE_STAGES - CPP_STAGES - {"test-slurm", "test-systems"},
+        ),
         ("python/hora/elastic/a.py", CODE_STAGES - CPP_STAGES - RELEASE_STAGES),
-        ("python/hora/keras/a.py", CODE_STAGES - CPP_STAGES - {"test-slow", "test-systems"}),
-        ("csrc/hora/net/a.cc", CODE_STAGES - {"test-slow", "test-ecosystem"}),
-        ("csrc/hora/kernels/a.cc", CODE_STAGES - {"test-ecosystem"}),
+        ("python/hora/keras/a.py", CODE_STAGES - CPP_STAGES - RELEASE_STAGES | {"test-ecosystem"}),
+        ("python/hora/launch/a.py", CODE_STAGES - CPP_STAGES - {"test-systems"}),
+        ("csrc/hora/net/a.cc", CODE_STAGES - {"test-slow", "test-slurm", "test-ecosystem"}),
+        ("csrc/hora/kernels/a.cc", CODE_STAGES - {"test-slurm", "test-ecosystem"}),
         ("python/hora/version.py", CODE_STAGES),
         ("new_folder/a.md", CODE_STAGES),
     ],
