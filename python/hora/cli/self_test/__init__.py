@@ -30,6 +30,7 @@ from typing import Any
 import hora
 from hora.cli import environment
 from hora.cli.arguments import ArgumentParser
+from hora.cli.interrupts import Interrupted, raise_on_signal
 from hora.cli.self_test.report import (
     FAILED,
     FAILURE_DETECTION,
@@ -44,7 +45,6 @@ from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
 from hora.launch.options.flags import argparse_type
 from hora.launch.options.parser import build_parser
-from hora.launch.ranks.signals import TERMINATION_SIGNALS
 from hora.probes.gpus import probe_gpus
 
 _FORMAT = 1
@@ -62,10 +62,6 @@ _COLORS = {PASSED: "\x1b[32m", FAILED: "\x1b[1;31m", SKIPPED: "\x1b[2m"}
 MessageHandler = Callable[[dict[str, Any]], None]
 
 
-class _Interrupted(BaseException):
-    """Raised by the handler of a terminating signal. Its argument is the signal's number."""
-
-
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora test``. Returns 0 if all parts passed, 1 if one failed, 2 on a usage error."""
     parser = _parser()
@@ -80,10 +76,10 @@ def main(argv: Sequence[str]) -> int:
     if spec is None:  # A flag such as --version.
         return 0
     begin = time.monotonic()
-    with _raise_on_signal():
+    with raise_on_signal():
         try:
             report = _run(flags, float(args.seconds), spec.size, args.json, args.gpu)
-        except _Interrupted as error:
+        except Interrupted as error:
             print("hora test: interrupted; all ranks have exited", file=sys.stderr)
             return 128 + int(error.args[0])
     if args.json:
@@ -256,7 +252,7 @@ def _run_job(
             other_output = _read_messages(process, handle)
             code = process.wait()
         except BaseException as error:
-            signum = error.args[0] if isinstance(error, _Interrupted) else signal.SIGTERM
+            signum = error.args[0] if isinstance(error, Interrupted) else signal.SIGTERM
             process.send_signal(signum)
             process.communicate()
             raise
@@ -284,26 +280,6 @@ def _read_messages(process: subprocess.Popen[str], handle: MessageHandler) -> li
         except (LookupError, TypeError, ValueError, AttributeError):
             other_output.append(line.rstrip())
     return other_output
-
-
-@contextmanager
-def _raise_on_signal() -> Iterator[None]:
-    """Turns the first terminating signal into an exception, and ignores further ones."""
-
-    def interrupt(signum: int, _frame: object) -> None:
-        for ignored in TERMINATION_SIGNALS:
-            signal.signal(ignored, signal.SIG_IGN)
-        raise _Interrupted(signum)
-
-    # Under nohup, SIGHUP stays ignored.
-    is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-    handled = [each for each in TERMINATION_SIGNALS if not (each == signal.SIGHUP and is_nohup)]
-    previous = {signum: signal.signal(signum, interrupt) for signum in handled}
-    try:
-        yield
-    finally:
-        for signum, handler in previous.items():
-            signal.signal(signum, handler)
 
 
 @contextmanager
