@@ -27,6 +27,7 @@ _STANDARD_LIBRARY = {
     "_getframe",
     "_make",
     "_replace",
+    "_run_exitfuncs",
 }
 _FSSPEC = {"_strip_protocol"}  # documented, despite its underscore
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")

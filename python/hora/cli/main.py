@@ -16,6 +16,7 @@ Collective communication for distributed training.
 commands:
   run         launch N ranks of a command on one or more hosts (same as horarun)
   exec        run a command as a task of srun or mpirun, with torchrun's variables
+  verify      check that a converted script trains like its original
   status      show why a running job is slow or stuck
   check       check the installation and this host, and suggest fixes
   test        run a 30-second self-test on one or more hosts
@@ -33,6 +34,7 @@ options:
 
 examples:
   hora run -np 4 python train.py         train on 4 ranks of this host
+  hora verify --original old.py new.py   compare the gradients of two scripts
   hora status --watch                    watch a job that is running on this host
   hora test -H h1:2,h2:2                 test two hosts with 2 ranks each
   hora test --gpu                        test the GPUs of this host
@@ -47,6 +49,7 @@ _EXIT_INTERRUPTED = 130  # 128 + SIGINT
 _COMMANDS = {
     "run": "hora.launch.cli",
     "exec": "hora.cli.exec_task",
+    "verify": "hora.cli.verify",
     "status": "hora.cli.status",
     "env": "hora.cli.environment",
     "check": "hora.cli.check",

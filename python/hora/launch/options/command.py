@@ -15,7 +15,7 @@ from hora.errors import UsageError
 
 HORA_COMMANDS = (
     "run", "exec", "status", "env", "check", "test", "server", "kubernetes", "install-horovodrun",
-    "timeline", "bench",
+    "timeline", "bench", "verify",
 )  # fmt: skip
 
 

@@ -1,0 +1,130 @@
+"""``hora verify``: compares the gradients of a converted script with those of its original.
+
+``jobs`` runs each script in the processes of ``worker``, which make the runs comparable and write
+``records``. ``comparison`` decides on the result, and ``causes`` explains a difference. Only the
+worker imports PyTorch.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+
+from hora.cli.arguments import ArgumentParser
+from hora.cli.interrupts import Interrupted, raise_on_signal
+from hora.cli.verify import jobs
+from hora.cli.verify.comparison import Status, Verdict, check_reference, compare
+from hora.cli.verify.jobs import Task
+from hora.cli.verify.records import Run
+
+_RANKS = 3  # most batch sizes then give unequal parts
+_STEPS = 10
+_WITHOUT_ORIGINAL = (
+    "The reference was the same script on one rank. That cannot find a mistake that also changes "
+    "the training on one rank, such as a changed loss or a term that has lost its gradient. To "
+    "find those, pass --original."
+)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Runs ``hora verify``, and returns a ``Status``, or 128 plus the number of a signal."""
+    args, command = parse(argv)
+    with raise_on_signal():
+        try:
+            verdict = _verify(args, command)
+        except Interrupted as error:
+            print("hora verify: interrupted; all processes have exited", file=sys.stderr)
+            return 128 + int(error.args[0])
+        except OSError as error:  # the interpreter's status 1 would mean a difference
+            print(f"hora verify: cannot run the scripts: {error}", file=sys.stderr)
+            return Status.NOT_COMPARED
+    paragraphs = verdict.paragraphs
+    if args.original is None and any(each.startswith("--original") for each in command[1:]):
+        paragraphs.append("The script got --original. Put the options of hora verify before it.")
+    elif args.original is None and verdict.status is Status.AGREE:
+        paragraphs.append(_WITHOUT_ORIGINAL)
+    print("\n\n".join(paragraphs))
+    return verdict.status
+
+
+def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Returns the options, and the script with its arguments. Exits after a usage error."""
+    parser = _parser()
+    # argparse would remove a "--" from the script's arguments.
+    count = len(argv) - len(parser.parse_args(argv).command)
+    count -= count > 0 and argv[count - 1] == "--"
+    args, command = parser.parse_args(argv[:count]), list(argv[count:])
+    if command[:1] == ["--"]:
+        del command[0]
+    if not command:
+        parser.error("the script is missing, as in: hora verify --original single.py train.py")
+    for script in (command[0], args.original):
+        if script is not None and not os.path.isfile(script):
+            parser.error(f"{script!r} is not a file. Pass the path of a script, without 'python'")
+    if args.size < 2:
+        parser.error(f"-np must be at least 2, got {args.size}")
+    if args.steps < 1:
+        parser.error(f"--steps must be at least 1, got {args.steps}")
+    return args, command
+
+
+def _parser() -> ArgumentParser:
+    parser = ArgumentParser(
+        prog="hora verify",
+        usage="hora verify [--original FILE] [-np N] [--steps N] [--] script [arguments ...]",
+        description="Check that a converted script trains like its original. The command runs the "
+        "first steps of the original in one process and those of the script on several ranks, with "
+        "the same arguments, and compares the gradients of each step. Options must come before the "
+        "script; everything after it is passed to both scripts.",
+        epilog="A run ends before a torch.save or save_on_primary that follows its first step, so "
+        "it overwrites no checkpoint. The scripts' other effects, such as logs and downloads, do "
+        "take place. Exit status: 0 if the gradients agree, 1 if they differ or the ranks do not "
+        "train together, 2 if they could not be compared.",
+        allow_abbrev=False,
+    )
+    parser.add_argument(
+        "--original",
+        metavar="FILE",
+        help="the script before its conversion (default: the converted script on one rank, which "
+        "finds fewer mistakes)",
+    )
+    parser.add_argument(
+        "-np",
+        "-n",
+        "--num-proc",
+        dest="size",
+        type=int,
+        default=_RANKS,
+        metavar="N",
+        help=f"number of ranks (default: {_RANKS})",
+    )
+    parser.add_argument(
+        "--steps",
+        type=int,
+        default=_STEPS,
+        metavar="N",
+        help=f"number of steps to compare, of all optimizers together (default: {_STEPS})",
+    )
+    parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
+    return parser
+
+
+def _verify(args: argparse.Namespace, command: list[str]) -> Verdict:
+    converted = Task(command, args.size, args.steps)
+    single = replace(converted, size=1)
+    if args.original is not None:
+        single = replace(single, command=[args.original, *command[1:]], is_distributed=False)
+
+    def repeat_reference(steps: int) -> Run:
+        return _run(replace(single, steps=steps, variant=1), " again, to rule out randomness")
+
+    reference = _run(single)
+    return check_reference(reference) or compare(reference, _run(converted), repeat_reference)
+
+
+def _run(task: Task, purpose: str = "") -> Run:
+    print(f"hora verify: running {task.label}{purpose}", file=sys.stderr, flush=True)
+    return jobs.run(task)

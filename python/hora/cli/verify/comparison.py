@@ -1,0 +1,218 @@
+"""Compares the records of two runs, and decides on the result of ``hora verify``."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from enum import IntEnum
+from typing import NamedTuple
+
+from hora.cli.verify import causes, distances
+from hora.cli.verify.causes import Cause, Difference, listed
+from hora.cli.verify.distances import gradient_distance, is_evidence, norm, shapes_of
+from hora.cli.verify.records import Reason, Run, Step
+
+
+class Status(IntEnum):
+    """The exit status."""
+
+    AGREE = 0
+    DIFFER = 1
+    NOT_COMPARED = 2
+
+
+class Verdict(NamedTuple):
+    """The result, and the paragraphs that explain it."""
+
+    status: Status
+    paragraphs: list[str]
+
+
+def check_reference(reference: Run) -> Verdict | None:
+    """Returns a verdict if no run can be compared with this one."""
+    if reason := _why_unusable(reference):
+        return _not_compared(reason)
+    if not any(map(is_evidence, reference.steps)):
+        return _not_compared(
+            f"{reference.label} had only zero or non-finite gradients. If the script trains "
+            "normally, its loss may depend on noise or on the statistics of BatchNorm, which hora "
+            "verify replaces. If its gradients appear later, raise --steps."
+        )
+    return None
+
+
+def compare(reference: Run, converted: Run, repeat_reference: Callable[[int], Run]) -> Verdict:
+    """Returns the verdict on a converted script. ``reference`` has passed ``check_reference``.
+
+    If random numbers may explain a difference, this calls ``repeat_reference(steps)`` for another
+    run of the reference, whose steps draw other ones.
+    """
+    different, equal = [], []
+    for index, expected in enumerate(reference.steps[: len(converted.steps)]):
+        if any(_differs(expected, each.steps[index]) for each in converted.processes):
+            different.append(index)
+        elif is_evidence(expected):
+            equal.append(index)
+    if different:
+        return _explain(Difference(reference, converted, different, equal), repeat_reference)
+    if reason := _why_unusable(converted):
+        return _not_compared(reason)
+    if not equal:
+        return _not_compared(f"{converted.label} ended before the first nonzero, finite gradient.")
+    if cause := causes.replica_cause(converted, len(converted.steps)):
+        return _differ("The gradients agree, but the ranks' models differ.", cause, converted)
+    return (
+        _check_step_counts(reference, converted)
+        or _check_division(converted)
+        or _agree(reference, converted, equal)
+    )
+
+
+def _why_unusable(run: Run) -> str:
+    if run.failure:
+        return f"{run.label} {run.failure}"
+    if not run.steps:
+        where = " on some ranks" if any(each.steps for each in run.processes) else ""
+        return (
+            f"{run.label} ended without a step of an optimizer{where}. Pass arguments with which "
+            "the script trains, in the process that starts it."
+        )
+    return ""
+
+
+def _differs(expected: Step, actual: Step) -> bool:
+    if shapes_of(expected) != shapes_of(actual):
+        return True
+    if not math.isfinite(norm(*expected.gradients)):
+        return False
+    if gradient_distance(expected, actual).is_different:
+        return True
+    # Clipping hides a constant factor, but only while the gradients are large.
+    norms = zip(expected.clipped_norms, actual.clipped_norms, strict=False)
+    return any(abs(x - y) > distances.tolerance_of(expected) * x for x, y in norms)
+
+
+def _explain(difference: Difference, repeat_reference: Callable[[int], Run]) -> Verdict:
+    cause, converted = causes.likely_cause(difference), difference.converted
+    summary = _describe(difference)
+    if not cause.is_certain and (source := _find_randomness(difference, repeat_reference)):
+        verdict = _not_compared(
+            f"The script uses randomness that hora verify could not remove: {source}. Seed every "
+            "generator that the script creates, and turn off random operations on whole batches "
+            "while you verify."
+        )
+        return Verdict(verdict.status, [*verdict.paragraphs, f"With that randomness: {summary}"])
+    verdict = _differ(summary, cause, converted)
+    if converted.failure:
+        verdict.paragraphs.append(f"Later, {converted.label} {converted.failure}")
+    return verdict
+
+
+def _describe(difference: Difference) -> str:
+    compared = len(difference.different) + len(difference.equal)
+    text = (
+        f"The gradients differ in {len(difference.different)} of {compared} steps, first in step "
+        f"{difference.index + 1}"
+    )
+    steps = (each.steps[difference.index] for each in difference.converted.processes)
+    actual = next(each for each in steps if _differs(difference.expected, each))
+    if shapes_of(actual) != shapes_of(difference.expected):
+        return f"{text}."
+    distance = gradient_distance(difference.expected, actual)
+    if not distance.is_different:
+        return f"{text}, in their norm before clipping."
+    rows = [f"  {each.value:7.1e}  {each.name}" for each in distance.parameters[:3] if each.value]
+    heading = f"{text}, by {distance.total:.1e} of their norm. These parameters differ most:"
+    return "\n".join([heading, *rows])
+
+
+def _find_randomness(difference: Difference, repeat_reference: Callable[[int], Run]) -> str:
+    """Returns the evidence that random numbers change the gradients, or ""."""
+    expected, reference = difference.expected, difference.reference
+    if not expected.batches and (draws := expected.draws - difference.actual.draws):
+        return f"the ranks do not draw the same {listed(sorted(draws))} as the reference"
+    again = repeat_reference(difference.index + 1).steps
+    if len(again) <= difference.index or not _differs(expected, again[difference.index]):
+        return ""
+    draws = {each for step in difference.steps_until(reference) for each in step.draws}
+    hint = f", and it draws {listed(sorted(draws))}" if draws else ""
+    return f"two runs of {reference.label} differ from each other{hint}"
+
+
+def _check_step_counts(reference: Run, converted: Run) -> Verdict | None:
+    counts = [
+        (len(process.steps), process.end and process.end.reason, f"{run.label}{where}")
+        for run in (reference, converted)
+        for rank, process in enumerate(run.processes)
+        for where in [f" (rank {rank})" if len(run.processes) > 1 else ""]
+    ]
+    most, _, longest = max(counts, key=lambda each: each[0])
+    for count, reason, label in counts:
+        if reason is Reason.EXIT and count < most:
+            cause = Cause(
+                "The scripts have other batches, or end by other conditions",
+                "Keep the batch size and the number of epochs, and decide only by results of the "
+                "whole batch, from loader.mean or loader.sum",
+            )
+            summary = f"{label} ended after step {count}, but {longest} continued."
+            return _differ(summary, cause, converted)
+    return None
+
+
+def _check_division(converted: Run) -> Verdict | None:
+    """Returns a verdict if the ranks all trained on the same samples."""
+    first, *others = (
+        [(step.samples, step.inputs_checksum) for step in each.steps[: len(converted.steps)]]
+        for each in converted.processes
+    )
+    if not others or any(each != first for each in others):
+        return None
+    summary = "The ranks all trained on the same samples"
+    batches = [batch for step in converted.steps for batch in step.batches]
+    if batches and all(batch.is_wrapped and batch.size == 1 for batch in batches):
+        return _not_compared(
+            f"{summary}, because each batch has only one. Use a larger batch size."
+        )
+    cause = Cause(
+        "The script does not divide its batches, so every rank repeats the work of the others",
+        "Write loader = hvd.wrap_loader(loader, optimizer), and iterate over the result. Without a "
+        "DataLoader, let each rank keep its part of a batch, as the training guide shows",
+    )
+    return _differ(f"{summary}. Only for that reason do the gradients agree.", cause, converted)
+
+
+def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
+    largest = max(
+        gradient_distance(reference.steps[index], each.steps[index]).total
+        for index in equal
+        for each in converted.processes
+    )
+    tolerance = distances.tolerance_of(reference.steps[equal[0]])
+    paragraphs = [
+        f"PASSED: The gradients agree in {len(equal)} step{'s' * (len(equal) != 1)}. They differ "
+        f"by at most {largest:.1e} of their norm, and the tolerance is {tolerance:.0e}."
+    ]
+    steps = converted.steps[: len(reference.steps)]
+    if reference.has_ended_by(Reason.SAVE) or converted.has_ended_by(Reason.SAVE):
+        paragraphs.append(f"A run ended after step {len(steps)}, before it saved a checkpoint.")
+    if len(equal) < len(steps):
+        skipped = len(steps) - len(equal)
+        paragraphs.append(f"Not compared: {skipped} steps with zero or non-finite gradients.")
+    gradients = [each for step in steps for each in step.gradients if each.sketch is not None]
+    checked = {each.name for index in equal for each in steps[index].gradients if norm(each)}
+    if names := list(dict.fromkeys(each.name for each in gradients if each.name not in checked)):
+        paragraphs.append(f"Not compared, because their gradients were zero: {listed(names)}.")
+    return Verdict(Status.AGREE, paragraphs + _warnings(converted))
+
+
+def _differ(summary: str, cause: Cause, converted: Run) -> Verdict:
+    paragraphs = [f"FAILED: {summary}", f"Likely cause: {cause.text}.", f"Remedy: {cause.remedy}."]
+    return Verdict(Status.DIFFER, paragraphs + _warnings(converted))
+
+
+def _not_compared(reason: str) -> Verdict:
+    return Verdict(Status.NOT_COMPARED, [f"NOT COMPARED: {reason}"])
+
+
+def _warnings(converted: Run) -> list[str]:
+    return [f"hora warned: {each}" for each in converted.warnings]

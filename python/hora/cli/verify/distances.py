@@ -1,0 +1,112 @@
+"""The distances between the recorded tensors of two processes, and their tolerances."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy
+
+from hora.cli.verify.records import Sketch, Step, Summary
+
+_TOLERANCE = 1e-3
+_TOLERANCE_16_BITS = 3e-2
+# Rounding affects one parameter more than all together, especially one with a tiny gradient.
+_PARAMETER_TOLERANCE_FACTOR = 20
+_SMALLEST_SHARE = 1e-3  # of the norm of all gradients; a smaller gradient counts as this large
+_COPY_TOLERANCE = 1e-6  # for tensors that two processes compute in the same way
+
+
+class Distance(NamedTuple):
+    """The norm of a difference, divided by that of the reference."""
+
+    name: str
+    value: float
+
+
+class GradientDistance(NamedTuple):
+    """The distance of one step's gradients from those of the reference."""
+
+    total: float
+    parameters: list[Distance]  # the largest first
+    tolerance: float
+
+    @property
+    def is_different(self) -> bool:
+        """Whether rounding cannot explain the distance."""
+        limit = self.tolerance * _PARAMETER_TOLERANCE_FACTOR
+        return self.total > self.tolerance or any(each.value > limit for each in self.parameters)
+
+
+def norm(*summaries: Summary) -> float:
+    """Returns the estimated norm of the tensors together. A missing gradient counts as zero."""
+    sketches = (each.sketch for each in summaries if each.sketch is not None)
+    return math.hypot(*(float(numpy.linalg.norm(each)) for each in sketches))
+
+
+def is_evidence(step: Step) -> bool:
+    """Returns whether the gradients are finite, and not all zero."""
+    return 0 < norm(*step.gradients) < math.inf
+
+
+def tolerance_of(step: Step) -> float:
+    """Returns the largest relative distance that rounding explains."""
+    return _TOLERANCE_16_BITS if step.has_16_bits else _TOLERANCE
+
+
+def shapes_of(step: Step) -> list[tuple[int, ...]]:
+    """Returns the shapes of the optimizer's parameters."""
+    return [each.shape for each in step.gradients]
+
+
+def gradient_distance(reference: Step, step: Step, factor: float = 1.0) -> GradientDistance:
+    """Compares ``step`` with ``factor`` times ``reference``, whose gradients must be finite.
+
+    Both must have the same shapes. The result has the parameter names of ``step``.
+    """
+    total = norm(*reference.gradients) * abs(factor)
+    errors, parameters = [], []
+    for expected, actual in zip(reference.gradients, step.gradients, strict=True):
+        error = float(numpy.linalg.norm(_values(actual) - factor * _values(expected)))
+        errors.append(error)
+        size = max(norm(expected) * abs(factor), total * _SMALLEST_SHARE)
+        parameters.append(Distance(actual.name, _ratio(error, size)))
+    parameters.sort(key=lambda each: -each.value)
+    return GradientDistance(_ratio(math.hypot(*errors), total), parameters, tolerance_of(reference))
+
+
+def constant_factor(reference: Step, step: Step) -> float | None:
+    """Returns the factor by which all gradients of ``step`` differ, if there is one."""
+    if not (is_evidence(reference) and is_evidence(step)):
+        return None
+    pairs = zip(reference.gradients, step.gradients, strict=True)
+    product = sum(float(numpy.sum(_values(first) * _values(second))) for first, second in pairs)
+    factor = product / norm(*reference.gradients) ** 2
+    return None if gradient_distance(reference, step, factor).is_different else factor
+
+
+def unequal_copies(first: Sequence[Summary], second: Sequence[Summary]) -> list[str]:
+    """Returns the names that both have, and whose values differ."""
+    by_name = {each.name: each for each in first}
+    return [x.name for x in second if x.name in by_name and not are_equal(by_name[x.name], x)]
+
+
+def are_equal(first: Summary, second: Summary) -> bool:
+    """Returns whether two tensors are copies of each other. Non-finite values are all equal."""
+    if first.shape != second.shape:
+        return False
+    one, other = (
+        numpy.nan_to_num(_values(each), nan=0, posinf=0, neginf=0) for each in (first, second)
+    )
+    return bool(numpy.linalg.norm(one - other) <= _COPY_TOLERANCE * numpy.linalg.norm(one))
+
+
+def _values(summary: Summary) -> Sketch:
+    return numpy.zeros(1) if summary.sketch is None else summary.sketch
+
+
+def _ratio(error: float, size: float) -> float:
+    if error == 0:
+        return 0.0
+    return error / size if size and math.isfinite(error) else math.inf

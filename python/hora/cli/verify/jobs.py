@@ -1,0 +1,116 @@
+"""Runs a script under ``horarun`` with the patches of ``hora verify``, and reads its records."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+
+from hora.cli.verify import records
+from hora.cli.verify.records import Process, Reason, Run
+from hora.launch.ranks.process_tree import die_with_parent
+
+_HORARUN = sys.executable, "-m", "hora.launch"
+_TAIL_LINES = 20
+_MAX_LINE_LENGTH = 1000
+_ENGINE_WARNING = re.compile(r"hora(?:\[rank \d+\])? warning: ")
+_SCRIPT_WARNING = re.compile(r"Warning: (wrap_(?:loader|optimizer): .*)")
+_CAUSED_BY_SEEDS = "draw the same random numbers"  # the worker gives all ranks the same seeds
+_VARIABLES = {
+    "PYTORCH_JIT": "0",  # TorchScript would bypass the patches
+    "NVIDIA_TF32_OVERRIDE": "0",
+}
+
+
+@dataclass(frozen=True)
+class Task:
+    """What the processes of one run do.
+
+    Attributes:
+        command: The script and its arguments.
+        size: The number of processes.
+        steps: The number of steps after which they end.
+        is_distributed: Whether the script sees the variables of the launcher.
+        variant: Selects the random numbers that a step draws and that the worker cannot remove.
+    """
+
+    command: list[str]
+    size: int
+    steps: int
+    is_distributed: bool = True
+    variant: int = 0
+
+    @property
+    def label(self) -> str:
+        """The script and its number of processes."""
+        ranks = f"on {self.size} rank{'s' * (self.size != 1)}"
+        return f"{self.command[0]} {ranks if self.is_distributed else 'in one process'}"
+
+
+def run(task: Task) -> Run:
+    """Blocks until the run has ended. No process or file outlives the call, even if it raises."""
+    with tempfile.TemporaryDirectory(prefix="hora-verify-") as folder:
+        worker = [sys.executable, "-m", "hora.cli.verify.worker", folder, json.dumps(asdict(task))]
+        options = ["-np", str(task.size), "--no-prefix"]
+        # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
+        with subprocess.Popen(
+            [*_HORARUN, *options, "--", *worker],
+            env=os.environ | _VARIABLES,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+            start_new_session=True,
+            preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),  # noqa: PLW1509
+        ) as launcher:
+            assert launcher.stdout is not None
+            try:
+                tail, warnings = _read_output(launcher.stdout)
+            except BaseException:
+                launcher.terminate()
+                launcher.communicate()
+                raise
+        processes = [records.read(Path(folder), rank) for rank in range(task.size)]
+    return Run(task.label, processes, describe_failure(processes, tail), warnings)
+
+
+def _read_output(lines: Iterable[str]) -> tuple[str, list[str]]:
+    """Returns the last lines and hora's warnings about the script. Shows stall warnings at once."""
+    tail: deque[str] = deque(maxlen=_TAIL_LINES)
+    warnings: dict[str, None] = {}
+    for line in filter(str.strip, lines):
+        tail.append(line.rstrip()[:_MAX_LINE_LENGTH])
+        if _ENGINE_WARNING.match(line):
+            print(line, end="", file=sys.stderr, flush=True)
+        elif (match := _SCRIPT_WARNING.search(line)) and _CAUSED_BY_SEEDS not in line:
+            warnings[match[1]] = None
+    return "\n".join(tail), list(warnings)
+
+
+def describe_failure(processes: list[Process], output: str) -> str:
+    """Returns the first failure of a run, or "". ``output`` is the end of what it has printed."""
+    failures = [
+        (each.end.time_ns, rank, each.end.detail)
+        for rank, each in enumerate(processes)
+        if each.end and each.end.reason is Reason.FAILURE
+    ]
+    if not failures and all(each.end for each in processes):
+        return ""
+    ending = f"Its output ended with:\n{output}" if output else "It printed nothing."
+    if not failures:
+        return f"ended unexpectedly. {ending}"
+    _, rank, detail = min(failures)
+    where = f" on rank {rank}" if len(processes) > 1 else ""
+    steps = len(processes[rank].steps)
+    when = f"after step {steps}" if steps else "before its first step"
+    return f"failed{where} {when}. {detail or ending}"

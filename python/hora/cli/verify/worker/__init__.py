@@ -1,0 +1,11 @@
+"""The process in which ``hora verify`` runs a script. It has all of that command's patches.
+
+These rules make the runs of a correct conversion equal, and those of a wrong one different:
+
+- ``noise``: a random operation in a step gets a result that does not depend on the other samples.
+- ``loaders``: each sampler and each sample start with fixed seeds, and the last batch comes second.
+- ``numerics``: ``BatchNorm`` uses its running statistics, and nothing reduces the precision.
+- ``steps``: a step changes no parameter, so rounding errors do not accumulate.
+
+``saves`` protects the script's checkpoints. Only ``__main__`` installs the patches.
+"""

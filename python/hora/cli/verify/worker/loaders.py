@@ -1,0 +1,181 @@
+"""Makes every ``DataLoader`` yield the same samples in each run, whichever rank loads them."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
+from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
+
+from hora.cli.verify.records import Batch
+from hora.cli.verify.worker.seeds import Generators
+from hora.cli.verify.worker.session import Session, patch
+from hora.cli.verify.worker.sketches import checksum
+from hora.data.dataset_digest import dataset_length
+from hora.torch.loader.passes import Pass
+
+_MAX_REORDERED_SAMPLES = 5_000_000  # reading the order of more takes too long
+_BATCHES_PER_READ = 64
+_MAX_RECORDED_SAMPLES = 10_000  # of one step
+
+
+def install(session: Session) -> None:
+    """Patches ``DataLoader`` and the classes with which it loads a batch."""
+    loading = _Loading(session)
+    index_sampler = vars(DataLoader)["_index_sampler"].fget
+
+    def fixed_sampler(loader: DataLoader[Any]) -> Any:
+        sampler = index_sampler(loader)
+        is_stream = isinstance(loader.dataset, IterableDataset)
+        return sampler if is_stream else _FixedOrder(sampler, loading)
+
+    DataLoader._index_sampler = property(fixed_sampler)  # type: ignore[assignment,method-assign]
+    patch(DataLoader, "_get_iterator")(loading.create_iterator)
+    patch(_MapDatasetFetcher, "fetch")(loading.fetch)
+    patch(_IterableDatasetFetcher, "fetch")(loading.fetch_from_stream)
+    patch(Pass, "take")(loading.take_part)
+
+
+class _Loading:
+    """The replacements of the patched functions. Each gets the replaced function first."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.generators = Generators()
+        self._searched: set[int] = set()  # the IDs of the datasets
+        self._streamed_batches = 0
+
+    def create_iterator(self, _original: object, loader: DataLoader[Any]) -> Any:
+        """Returns an iterator without workers, whose processes would lack the seeds."""
+        if id(loader.dataset) not in self._searched:
+            self._searched.add(id(loader.dataset))
+            self.generators.search()
+        workers = loader.num_workers
+        vars(loader).update(num_workers=0, timeout=0, persistent_workers=False)
+        try:
+            with self.session.suspended(), self.generators.seeded("iterator"):
+                if workers and loader.worker_init_fn is not None:
+                    _initialize_as_worker(loader)
+                return _SingleProcessDataLoaderIter(loader)
+        finally:
+            loader.num_workers = workers  # the script may create other loaders like this one
+
+    def fetch(self, _original: object, fetcher: Any, keys: Any) -> Any:
+        """Loads each sample with its own seed."""
+        dataset = fetcher.dataset
+        if not fetcher.auto_collation:  # the dataset loads a whole batch, which is part of the step
+            self._start_batch(_size_of(keys))
+            return fetcher.collate_fn(dataset[keys])
+        keys = list(keys)
+        with self.session.suspended(), self.generators.seeded():
+            samples = self._load(dataset, keys)
+        self._start_batch(len(keys))
+        return fetcher.collate_fn(samples)
+
+    def fetch_from_stream(self, original: Callable[..., Any], fetcher: Any, keys: Any) -> Any:
+        """Loads a batch of an ``IterableDataset``, which every rank must read as a whole."""
+        self._streamed_batches += 1
+        with self.session.suspended(), self.generators.seeded("stream", self._streamed_batches):
+            batch = original(fetcher, keys)
+        self._start_batch(_size_of(keys))
+        return batch
+
+    def take_part(self, original: Callable[[Pass], bool], current: Pass) -> bool:
+        """Replaces the size of the part that a wrapped loader has loaded by that of its batch."""
+        is_taken, session = original(current), self.session
+        if is_taken and current.latest is not None and session.batch_sizes:
+            session.batch_sizes[0] = current.latest.total
+            if torch.is_grad_enabled() and session.step.batches:
+                session.step.batches[-1] = Batch(current.latest.total, is_wrapped=True)
+        return is_taken
+
+    def _load(self, dataset: Any, keys: list[Any]) -> Any:
+        load_several = getattr(dataset, "__getitems__", None)
+        samples, recorded, length = [], self.session.step.samples, dataset_length(dataset)
+        for key in keys:
+            text = ascii(key.tolist() if isinstance(key, torch.Tensor | numpy.generic) else key)
+            self.generators.seed("sample", text)
+            loaded = load_several([key]) if load_several else [dataset[key]]
+            if load_several and not (isinstance(loaded, list) and len(loaded) == 1):
+                return load_several(keys)  # it returns a collated batch
+            samples += loaded
+            if self._is_for_training and len(recorded) < _MAX_RECORDED_SAMPLES:
+                recorded[length, text] = checksum(loaded[0])
+        return samples
+
+    def _start_batch(self, size: int) -> None:
+        """Gives the step the same seed on all ranks, whatever the script has seeded or drawn."""
+        session = self.session
+        if session.is_training and not session.is_suspended:
+            self.generators.seed("step", session.steps, session.task.variant)
+            session.batch_sizes.appendleft(size)
+            if self._is_for_training:
+                session.step.batches.append(Batch(size, is_wrapped=False))
+
+    @property
+    def _is_for_training(self) -> bool:
+        return self.session.is_training and torch.is_grad_enabled()
+
+
+class _FixedOrder:
+    """A sampler whose order depends only on the step in which an iteration starts.
+
+    In training, it yields its last batch second, because many mistakes show only in a short batch.
+    """
+
+    def __init__(self, sampler: Any, loading: _Loading) -> None:
+        self.sampler = sampler  # wrap_loader searches this attribute for a sharding sampler
+        self._loading = loading
+
+    def __len__(self) -> int:
+        return len(self.sampler)
+
+    def __iter__(self) -> Iterator[Any]:
+        session, generators = self._loading.session, self._loading.generators
+        start, source = session.steps, None
+        for number in itertools.count():
+            with session.suspended(), generators.seeded("sampler", start, number):
+                source = iter(self.sampler) if source is None else source
+                batches = _read(source, _BATCHES_PER_READ)
+                if number == 0 and self._may_reorder(batches):
+                    batches += _read(source, len(self))
+                    batches.insert(1, batches.pop())
+            if not batches:
+                return
+            yield from batches
+
+    def _may_reorder(self, first: list[Any]) -> bool:
+        is_training = self._loading.session.is_training and torch.is_grad_enabled()
+        length = dataset_length(self.sampler)
+        if not (is_training and first and length):
+            return False
+        return length * _size_of(first[0]) <= _MAX_REORDERED_SAMPLES
+
+
+def _read(source: Iterator[Any], count: int) -> list[Any]:
+    """Returns copies of the next batches, because a sampler may refill the same list."""
+    return [
+        copy.copy(each) if isinstance(each, list | numpy.ndarray) else each
+        for each in itertools.islice(source, count)
+    ]
+
+
+def _size_of(keys: Any) -> int:
+    is_array = isinstance(keys, torch.Tensor | numpy.ndarray) and keys.ndim > 0
+    return len(keys) if is_array or isinstance(keys, list) else 1
+
+
+def _initialize_as_worker(loader: DataLoader[Any]) -> None:
+    """Calls the script's ``worker_init_fn``, which may open the files of the dataset."""
+    worker = torch.utils.data._utils.worker
+    worker._worker_info = worker.WorkerInfo(id=0, num_workers=1, seed=0, dataset=loader.dataset)
+    try:
+        loader.worker_init_fn(0)  # type: ignore[misc]
+    finally:
+        worker._worker_info = None

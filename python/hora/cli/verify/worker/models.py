@@ -1,0 +1,69 @@
+"""Finds the script's models, and names their parameters and buffers."""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections import Counter
+from collections.abc import Iterator
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+_16_BITS = torch.float16, torch.bfloat16
+
+
+class Models:
+    """Holds the script's modules weakly, in the order of their creation. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._modules: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
+        self._numbers = itertools.count()
+
+    def add(self, module: nn.Module) -> None:
+        """Adds a new module."""
+        self._modules[next(self._numbers)] = module
+
+    def tensors(self) -> dict[torch.Tensor, str]:
+        """Returns each parameter and buffer with its name, which is equal on all ranks.
+
+        If there are several models, a name starts with the class of its model.
+        """
+        models = [(model, own) for model in self._roots() if (own := list(_named_tensors(model)))]
+        names: dict[torch.Tensor, str] = {}
+        counts: Counter[str] = Counter()
+        for model, tensors in models:
+            kind = type(model).__name__
+            counts[kind] += 1
+            prefix = f"{kind}." if counts[kind] == 1 else f"{kind}#{counts[kind]}."
+            for name, tensor in tensors:
+                names.setdefault(tensor, name if len(models) == 1 else prefix + name)
+        return names
+
+    def has_16_bits(self) -> bool:
+        """Returns whether a parameter is a float16 or bfloat16 tensor."""
+        modules = self._modules.values()
+        return any(x.dtype in _16_BITS for each in modules for x in each.parameters(recurse=False))
+
+    def _roots(self) -> list[nn.Module]:
+        """Returns the outermost modules. The wrappers that a conversion may add do not count."""
+        modules = [each for each in self._modules.values() if not _is_wrapper(each)]
+        contained = {id(child) for each in modules for child in _children(each)}
+        return [each for each in modules if id(each) not in contained]
+
+
+def _is_wrapper(module: nn.Module) -> bool:
+    wrappers = nn.ModuleList, nn.DataParallel, nn.parallel.DistributedDataParallel
+    return type(module) in wrappers or type(module).__name__ == "OptimizedModule"
+
+
+def _children(module: nn.Module) -> Iterator[nn.Module]:
+    for child in module.children():
+        yield from _children(child) if _is_wrapper(child) else [child]
+
+
+def _named_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
+        if not is_lazy(tensor) and not tensor.is_meta:
+            yield name, tensor

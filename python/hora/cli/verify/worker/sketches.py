@@ -1,0 +1,73 @@
+"""Small summaries of tensors and samples."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+from zlib import crc32
+
+import numpy
+import torch
+
+from hora.cli.verify.records import Sketch
+
+# The error of an estimated norm is about 1 / sqrt(2 * width), or 6%. The width is prime, so that
+# it does not divide the row length of a matrix.
+_WIDTH = 127
+_ROWS = 1024  # of one chunk
+_MAX_ITEMS = 64  # of a list in a sample
+
+
+def sketch(tensor: torch.Tensor) -> Sketch:
+    """Returns a count sketch: each element is added to one of a few sums, with a random sign.
+
+    The sketch is linear in the tensor, and its expected squared norm is that of the tensor.
+    """
+    values = _flattened(tensor)
+    result = numpy.zeros(_WIDTH)
+    for number, chunk in enumerate(values.split(_WIDTH * _ROWS)):
+        rows = numpy.zeros((-(-len(chunk) // _WIDTH), _WIDTH))
+        rows.reshape(-1)[: len(chunk)] = chunk.to("cpu", torch.float64).numpy()
+        with numpy.errstate(all="ignore"):
+            sums = numpy.einsum("ij,ij->j", rows, _signs()[: len(rows)])
+            result += (
+                sums * numpy.random.default_rng(number).choice((-1, 1), _WIDTH) if number else sums
+            )
+    return result
+
+
+def checksum(value: Any, start: int = 0) -> int:
+    """Returns a checksum of the tensors, arrays, numbers and strings in a nested value."""
+    if isinstance(value, torch.Tensor):
+        is_readable = not (value.is_meta or value.is_nested or value.layout is not torch.strided)
+        try:
+            data = _flattened(value).cpu().contiguous().view(torch.uint8) if is_readable else None
+            return start if data is None else crc32(data.numpy().data, start)
+        except (RuntimeError, TypeError):  # a tensor without storage, as under torch.vmap
+            return start
+    if isinstance(value, numpy.ndarray | numpy.generic):
+        return start if value.dtype.hasobject else crc32(value.tobytes(), start)
+    if isinstance(value, int | float | str):
+        return crc32(ascii(value).encode(), start)
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    for item in value[:_MAX_ITEMS] if isinstance(value, list | tuple) else ():
+        start = checksum(item, start)
+    return start
+
+
+def _flattened(tensor: torch.Tensor) -> torch.Tensor:
+    tensor = tensor.detach()
+    if tensor.layout is not torch.strided:
+        tensor = tensor.to_dense()
+    if tensor.is_quantized:
+        tensor = tensor.dequantize()
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor.resolve_conj())
+    return tensor.reshape(-1)
+
+
+@functools.cache
+def _signs() -> Sketch:
+    return numpy.random.default_rng(0).choice((-1.0, 1.0), (_ROWS, _WIDTH))
