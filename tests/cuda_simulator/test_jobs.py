@@ -69,6 +69,7 @@ assert uses_only_nccl() and uses_only_nccl()
     assert result.stderr.count("warning:") == 1
 
 
+@pytest.mark.allow_stderr("share a GPU")
 def test_group_between_hosts_stages_on_all_ranks_if_two_share_a_gpu():
     script = "torch.cuda.set_device(0); assert not uses_only_nccl()"
     result = run(ON_TWO_HOSTS + script, "horarun", "-np", "3", CUDA_SIMULATOR_DEVICES="1")
@@ -197,6 +198,7 @@ TRAINING = Path(__file__).with_name("killed_rank_program.py").read_text()
 
 
 @pytest.mark.parametrize(("ranks", "backend"), [(3, "nccl"), (2, "staged")])
+@pytest.mark.allow_stderr("may be invalid")
 def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks, backend):
     horarun = ("horarun", "-np", str(ranks), "--min-np", str(ranks), "--no-prefix")
     variables = {"MARKER": str(tmp_path / "killed"), "HORA_GPU_BACKEND": backend}
@@ -206,6 +208,7 @@ def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks
     torch.testing.assert_close(weights, train_in_one_process(ranks))
 
 
+@pytest.mark.allow_stderr("may be invalid")
 def test_new_rank_gets_the_buckets_of_an_added_group_and_keeps_the_bits(tmp_path):
     script = Path(__file__).with_name("added_group_program.py").read_text()
     variables = {"MARKER": str(tmp_path / "killed"), "HORA_STALL_ABORT_SECONDS": "60"}
@@ -309,6 +312,7 @@ def test_rank_raises_instead_of_saving_the_result_of_an_aborted_allreduce(tmp_pa
     assert re.search("PeerFailedError: .*rank 1.* may be invalid", result.stderr), result.stderr
 
 
+@pytest.mark.allow_stderr("without the rank-local state", "may be invalid")
 def test_elastic_job_neither_saves_nor_commits_a_step_whose_allreduce_was_aborted(tmp_path):
     horarun = ("horarun", "-np", "3", "--min-np", "2")
     result = run(LAGGING + COMMIT_EACH_STEP, *horarun, FILE=str(tmp_path / "state"))

@@ -169,6 +169,7 @@ except hvd.PeerFailedError as error:
     assert completed_calls(tmp_path) == {"Init": 2, "Abort": survivors}
 
 
+@pytest.mark.allow_stderr("may be invalid")
 def test_elastic_job_recovers_from_a_killed_rank(real_nccl: Command, tmp_path: Path) -> None:
     horarun = ("horarun", "-np", "2", "--min-np", "2", "--no-prefix")
     result = run(PREAMBLE + TRAINING, *real_nccl, *horarun, MARKER=str(tmp_path / "killed"))

@@ -11,6 +11,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.allow_stderr("--network-interfaces has no effect")
+
 # NCCL prefers ib0 by itself, and a prefix would also match eth00.
 NETWORK = """
 ip link set lo up

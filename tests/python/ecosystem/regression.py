@@ -35,6 +35,12 @@ def horarun(*options: str, ranks: int = 2) -> tuple[str, ...]:
 
 
 HORARUN = horarun()
+# Ray and Spark log the traceback of a task that fails. Its replacement has no state of its own.
+loses_a_task = pytest.mark.allow_stderr(
+    r"(Error|Exception|Exit)\b|^Traceback ",
+    "with the result of rank",
+    "without the rank-local state",
+)
 
 
 def needs(*packages: str) -> pytest.MarkDecorator:
@@ -58,6 +64,8 @@ def run(
     launcher: tuple[str, ...], script: str, folder: Path, *args: str, deadline_s: int = DEADLINE_S
 ) -> str:
     """Runs the script under ``launcher`` and returns its output."""
+    from support.jobs.stderr_check import check_stderr  # the ranks cannot import this package
+
     output = folder / "output"
     with output.open("w") as file:
         process = subprocess.Popen(
@@ -78,6 +86,7 @@ def run(
             os.killpg(process.pid, signal.SIGKILL)
     printed = output.read_text()
     assert process.wait() == 0, printed
+    check_stderr(process.returncode, printed)
     return printed
 
 
@@ -112,6 +121,7 @@ def run_cases(name: str, folder: Path) -> None:
     arguments = [
         "--noconftest",
         "-x",
+        "--disable-warnings",  # the cases check their own warnings
         "-p",
         "no:cacheprovider",
         str(Path(__file__).with_name(name)),

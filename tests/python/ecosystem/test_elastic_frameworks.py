@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from regression import horarun, needs, run
+from support.jobs.stderr_check import ANY_TRACEBACK
 
 pytestmark = pytest.mark.full
 
@@ -16,6 +17,7 @@ FOLDER = Path(__file__).parent
 @pytest.mark.parametrize(
     "framework", [pytest.param(name, marks=needs(name)) for name in ("jax", "tensorflow", "torch")]
 )
+@pytest.mark.allow_stderr(ANY_TRACEBACK)
 def test_job_recovers_from_a_rank_that_is_lost_in_a_compiled_function(tmp_path, framework):
     launcher = horarun("--min-np=2", "--spares=0", ranks=3)
     program = str(FOLDER / "wrapped_error_program.py")
@@ -28,6 +30,7 @@ def test_job_recovers_from_a_rank_that_is_lost_in_a_compiled_function(tmp_path, 
 @pytest.mark.parametrize(
     "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax", "torch")]
 )
+@pytest.mark.allow_stderr("the ranks train different models")
 def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
     launcher = horarun("--min-np=2", "--spares=0")

@@ -25,7 +25,7 @@ from cluster_functions import (
     survive_preemption,
     work,
 )
-from regression import ALONE, EXAMPLES, needs, run
+from regression import ALONE, EXAMPLES, loses_a_task, needs, run
 
 pytestmark = [
     pytest.mark.full,
@@ -176,6 +176,7 @@ def main(folder: str) -> None:
     assert len(list(Path(folder).glob("killed *"))) == 1
 
 
+@loses_a_task
 def test_executor_runs_functions_and_survives_a_lost_actor(tmp_path):
     run(ALONE, __file__, tmp_path, deadline_s=280)
 
@@ -228,19 +229,23 @@ def check_early_return() -> None:
         hora.ray.run(return_early, [1], num_proc=2, min_workers=2)
 
 
+@loses_a_task
 def test_job_ends_when_one_rank_returns(tmp_path):
     run(ALONE, __file__, tmp_path, "return", deadline_s=280)
 
 
 @pytest.mark.basic
+@loses_a_task
 def test_runtime_env_replaces_gloo_and_a_preempted_rank_is_replaced(tmp_path):
     run(ALONE, __file__, tmp_path, "gloo", deadline_s=280)
 
 
+@loses_a_task
 def test_stages_recover_in_consecutive_jobs(tmp_path):
     run(ALONE, __file__, tmp_path, "stages", deadline_s=280)
 
 
+@loses_a_task
 def test_executors_with_horovods_arguments(tmp_path):
     run((*ALONE, "-m", "hora.horovod"), __file__, tmp_path, "horovod", deadline_s=280)
 

@@ -20,7 +20,7 @@ from cluster_functions import (
     survive_preemption,
     work,
 )
-from regression import EXAMPLES, run
+from regression import EXAMPLES, loses_a_task, run
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 _DYNAMIC_ALLOCATION = (
@@ -119,10 +119,12 @@ def test_executor_variable_replaces_gloo(tmp_path, spark_submit, options):
 
 
 @pytest.mark.parametrize("options", [(), _DYNAMIC_ALLOCATION], ids=["static", "dynamic"])
+@loses_a_task
 def test_run_and_run_elastic(tmp_path, spark_submit, options):
     run((*spark_submit, *options), __file__, tmp_path, "main", deadline_s=280)
 
 
+@loses_a_task
 def test_stages_recover_in_consecutive_jobs(tmp_path, spark_submit):
     run(spark_submit, __file__, tmp_path, "stages", deadline_s=280)
 

@@ -81,6 +81,7 @@ def test_operations_and_a_tape(tmp_path):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("keras", [2, 3])
+@pytest.mark.allow_stderr("the ranks train different models")
 def test_horovod_programs_need_only_a_new_import(tmp_path, monkeypatch, keras):
     program = (BY_TAPE + CHECK_SAME_WEIGHTS + BY_FIT + CHECK_SAME_WEIGHTS).replace(
         "import horovod.", "import hora."

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.jobs import launched
+from support.jobs.stderr_check import ANY_TRACEBACK
 
 lightning = pytest.importorskip("lightning")
 transformers = pytest.importorskip("transformers")
@@ -23,7 +24,7 @@ import lightning_cases  # noqa: E402
 import transformers_cases  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.allow_stderr(ANY_TRACEBACK)]
 
 PROGRAM = str(Path(__file__).with_name("restart_program.py"))
 MODULES = "lightning", "transformers.trainer", "torchmetrics.wrappers", "rich.progress"

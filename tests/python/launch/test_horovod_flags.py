@@ -224,6 +224,7 @@ def test_horovod_mode_disables_the_stall_abort_by_default(launch):
     ("interfaces", "given", "expected"),
     [("lo", "", "=lo"), ("127.0.0.0/8,nope0", "", "=lo"), ("lo", "ib", "ib"), ("nope0", "", "")],
 )
+@pytest.mark.allow_stderr("--network-interfaces has no effect")
 def test_network_interfaces_select_the_interface_of_nccl(launch, interfaces, given, expected):
     show = ("-np", "1", "sh", "-c", 'echo "$NCCL_SOCKET_IFNAME"')
     options = ("--horovod", "--network-interface", interfaces)

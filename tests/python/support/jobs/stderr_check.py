@@ -5,8 +5,9 @@ it expects as regular expressions, which are searched in the warning or in the e
 
     @pytest.mark.allow_stderr("ValueError: planned", "exceeds the memory limit")
 
-Tests start jobs through many launchers, and all of them collect the output with
+Tests start jobs through many launchers, and most of them collect the output with
 ``Popen.communicate``, directly or through ``subprocess.run``. The plugin therefore checks there.
+Code that collects it in another way calls ``check_stderr``.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+# For a job in which a rank or a task dies. Timing and the framework decide what the others raise.
+ANY_TRACEBACK = r"^([\w<>]+\.)*_?[A-Z]\w*(:|$)|^Traceback "
 
 # A warning that only reports a delay is always allowed, because a busy machine can cause it.
 _DELAYS = (

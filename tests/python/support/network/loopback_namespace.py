@@ -50,7 +50,8 @@ def run_in_new_namespace(item: pytest.Item) -> None:
     if (probe := run("true")).returncode != 0:
         pytest.skip(f"cannot create a network namespace: {probe.stdout.strip()}")
     # The outer pytest has already selected the test, so the inner one must not omit it as slow.
-    done = run(sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--slow", item.nodeid)
+    options = "-p", "no:cacheprovider", "--slow", "--disable-warnings"
+    done = run(sys.executable, "-m", "pytest", *options, item.nodeid)
     assert done.returncode == 0, done.stdout
     if skipped := re.search(r"^SKIPPED \[\d+\] \S+ (.*)", done.stdout, re.MULTILINE):
         pytest.skip(skipped[1])
