@@ -96,6 +96,15 @@ def test_ranks_keep_the_requests_of_their_tasks(parse):
     assert allocation.recent_environment.items() <= command.environment.items()
 
 
+@pytest.mark.full
+def test_timeout_of_an_agent_shows_why_srun_waits(parse, launch, tmp_path):
+    (tmp_path / "srun").write_text("#!/bin/sh\necho 'srun: nodes are busy' >&2\nexec sleep 600\n")
+    env = {"SLURM_JOB_ID": "7", **find("-N2").environment}
+    code, _, err = launch("--slurm", "--max-restarts=1", "--connect-timeout=0.1", "true", env=env)
+    assert code != 0
+    assert "the shell and Python): srun: nodes are busy" in err
+
+
 def test_max_np_adds_no_more_ranks_than_cpus(parse):
     assert parse(find("-N2"), "-np", "4", "--min-np=1", "--max-np=8").layout.size == 2
 
