@@ -181,7 +181,7 @@ def _distribute(
     if dist.is_initialized():
         model = nn.parallel.DistributedDataParallel(model, **ddp_options)
         if _script == BF16_HOOK:  # without NCCL, DDP rejects this hook by its name
-            model.register_comm_hook(None, lambda state, bucket: bf16_compress_hook(state, bucket))  # noqa: PLW0108
+            model.register_comm_hook(None, lambda _, bucket: bf16_compress_hook(None, bucket))
     return model, optimizer
 
 
