@@ -32,8 +32,8 @@ USED_ROWS = 16  # a batch uses one in this many rows of an embedding
 WRAPPED = "wrap_optimizer"
 SYNCHRONIZED = "synchronize()"  # a DistributedOptimizer in a script that could clip its gradients
 BF16_HOOK = "bf16_compress_hook"  # DDP with that hook
-# With unequal parts, the samples of rank 0; each further rank has one more. A weight that is a power
-# of two would leave the low bytes of the gradients zero.
+# With unequal parts, the samples of rank 0; each further rank has one more. A weight that is a
+# power of two would leave the low bytes of the gradients zero.
 SMALLEST_PART = 21
 # The largest relative error of a result, by the type in which the library adds.
 TOLERANCES = {torch.float32: 1e-5, torch.bfloat16: 2e-2}
