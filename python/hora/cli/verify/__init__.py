@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -22,6 +23,7 @@ from hora.cli.verify.records import Run
 
 _RANKS = 3  # most batch sizes then give unequal parts
 _STEPS = 10
+_COLUMNS = 100
 _WITHOUT_ORIGINAL = (
     "The reference was the same script on one rank. That cannot find a mistake that also changes "
     "the training on one rank, such as a changed loss or a term that has lost its gradient. To "
@@ -46,7 +48,7 @@ def main(argv: Sequence[str]) -> int:
         paragraphs.append("The script got --original. Put the options of hora verify before it.")
     elif args.original is None and verdict.status is Status.AGREE:
         paragraphs.append(_WITHOUT_ORIGINAL)
-    print("\n\n".join(paragraphs))
+    print("\n\n".join(map(_wrap, paragraphs)))
     return verdict.status
 
 
@@ -118,8 +120,9 @@ def _verify(args: argparse.Namespace, command: list[str]) -> Verdict:
     if args.original is not None:
         single = replace(single, command=[args.original, *command[1:]], is_distributed=False)
 
-    def repeat_reference(steps: int) -> Run:
-        return _run(replace(single, steps=steps, variant=1), " again, to rule out randomness")
+    def repeat_reference(steps: int, has_other_seeds: bool) -> Run:
+        task = replace(single, steps=steps, has_other_seeds=has_other_seeds)
+        return _run(task, " again, to rule out randomness")
 
     reference = _run(single)
     return check_reference(reference) or compare(reference, _run(converted), repeat_reference)
@@ -128,3 +131,10 @@ def _verify(args: argparse.Namespace, command: list[str]) -> Verdict:
 def _run(task: Task, purpose: str = "") -> Run:
     print(f"hora verify: running {task.label}{purpose}", file=sys.stderr, flush=True)
     return jobs.run(task)
+
+
+def _wrap(paragraph: str) -> str:
+    """Wraps the first line. Further ones are a table or the output of a script."""
+    first, *rest = paragraph.split("\n")
+    lines = textwrap.wrap(first, _COLUMNS, break_long_words=False, break_on_hyphens=False)
+    return "\n".join(lines + rest)

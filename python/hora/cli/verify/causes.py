@@ -13,12 +13,13 @@ from hora.cli.verify.records import Run, Step
 
 _SEED = "Call hvd.set_seed(0) before the script creates or splits its data and creates its models"
 _WHOLE_LOSS = (
-    "Compute the loss of the whole batch: outputs, labels = loader.gather(outputs, labels, "
-    "with_grad=True). If the outputs are too large for that, use loss = loader.mean(loss, count, "
+    "Gather every tensor that the loss uses, as in outputs, labels = loader.gather(outputs, "
+    "labels, with_grad=True). If they are too large for that, use loss = loader.mean(loss, count, "
     "with_grad=True) with the number of terms in this rank's mean, or loader.sum(loss, "
     "with_grad=True) for a sum"
 )
 _PASS_OPTIMIZERS = "hvd.wrap_loader(loader, optimizer) must get every optimizer"
+_FACTOR_TOLERANCE = 0.15
 
 
 class Cause(NamedTuple):
@@ -53,6 +54,11 @@ class Difference:
         """Rank 0's record of that step."""
         return self.converted.steps[self.index]
 
+    @property
+    def has_loader(self) -> bool:
+        """Whether the reference has trained on the batches of a ``DataLoader`` until then."""
+        return any(step.batches for step in self.steps_until(self.reference))
+
     def steps_until(self, run: Run, rank: int = 0) -> list[Step]:
         """Returns a rank's records up to and including that step."""
         return run.processes[rank].steps[: self.index + 1]
@@ -71,6 +77,7 @@ def likely_cause(difference: Difference) -> Cause:
         _missing_gradient,
         _constant_factor,
         _short_batch,
+        _without_loader,
     ):
         if cause := find(difference):
             return cause
@@ -134,9 +141,8 @@ def _other_parameters(difference: Difference) -> Cause | None:
 def _not_averaged(difference: Difference) -> Cause | None:
     own = difference.actual
     for rank, process in enumerate(difference.converted.processes[1:], 1):
-        if names := distances.unequal_copies(
-            own.gradients, process.steps[difference.index].gradients
-        ):
+        pairs = zip(own.gradients, process.steps[difference.index].gradients, strict=False)
+        if names := [first.name for first, other in pairs if not distances.are_equal(first, other)]:
             return Cause(
                 f"The gradients of this {own.optimizer} optimizer are not averaged, so the "
                 f"parameters will differ between the ranks. Ranks 0 and {rank} have different "
@@ -241,12 +247,24 @@ def _constant_factor(difference: Difference) -> Cause | None:
         ratios = [second / first for first, second in pairs if first]
         factor, when = max(ratios, key=lambda x: abs(x - 1), default=1), " before clipping"
     if _short_batch(difference):
-        when += ", and only in a step with a short batch"
+        when += ", but only in a step with the short batch"
+    text = f"The gradients are about {factor:.3g} times those of the reference{when}"
+    ranks = len(difference.converted.processes)
+    if math.isclose(factor, ranks, rel_tol=_FACTOR_TOLERANCE):
+        return Cause(
+            f"{text}, which is the number of ranks",
+            "Do not multiply the loss by hvd.size(), or add up the ranks' means with loader.sum. "
+            f"{_WHOLE_LOSS}",
+        )
+    if math.isclose(factor, 1 / ranks, rel_tol=_FACTOR_TOLERANCE):
+        return Cause(
+            f"{text}, which is one over the number of ranks. hora averages over the ranks, so the "
+            "loss may be a sum, or be divided by the size of the whole batch or by hvd.size()",
+            f"Remove any division by hvd.size(). {_WHOLE_LOSS}",
+        )
     return Cause(
-        f"All gradients are {factor:.3g} times those of the reference{when}. A constant factor "
-        "arises if the loss is a sum or is divided by a fixed batch size, because hora averages "
-        "over the ranks, or if the script scales it by the number of ranks",
-        f"{_WHOLE_LOSS}. Do not multiply or divide the loss by hvd.size()",
+        f"{text}. The loss may have another factor, or a divisor that depends on the part",
+        f"Scale the loss as the original does. {_WHOLE_LOSS}",
     )
 
 
@@ -264,4 +282,16 @@ def _short_batch(difference: Difference) -> Cause | None:
         f"{largest}. Its parts may lack their rank weights, or the script may decide by the size "
         "of its part",
         f"{_PASS_OPTIMIZERS}. Count samples with loader.sum(len(labels)). {_WHOLE_LOSS}",
+    )
+
+
+def _without_loader(difference: Difference) -> Cause | None:
+    if difference.has_loader:
+        return None
+    return Cause(
+        "The script has no DataLoader. The ranks' parts may not form the batch of the reference, "
+        "or may lack their rank weights",
+        f"{_SEED}. Let every rank draw the same batch and keep its part, and pass the number of "
+        "terms in the part's mean to optimizer.set_weight. If samples interact in the loss, use "
+        "a DataLoader and loader.gather(..., with_grad=True)",
     )

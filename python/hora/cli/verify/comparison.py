@@ -12,6 +12,9 @@ from hora.cli.verify.causes import Cause, Difference, listed
 from hora.cli.verify.distances import gradient_distance, is_evidence, norm, shapes_of
 from hora.cli.verify.records import Reason, Run, Step
 
+# Runs the reference again for a number of steps. With True, its steps draw other random numbers.
+Repeat = Callable[[int, bool], Run]
+
 
 class Status(IntEnum):
     """The exit status."""
@@ -41,11 +44,10 @@ def check_reference(reference: Run) -> Verdict | None:
     return None
 
 
-def compare(reference: Run, converted: Run, repeat_reference: Callable[[int], Run]) -> Verdict:
+def compare(reference: Run, converted: Run, repeat_reference: Repeat) -> Verdict:
     """Returns the verdict on a converted script. ``reference`` has passed ``check_reference``.
 
-    If random numbers may explain a difference, this calls ``repeat_reference(steps)`` for another
-    run of the reference, whose steps draw other ones.
+    It calls ``repeat_reference`` only if random numbers may explain a difference.
     """
     different, equal = [], []
     for index, expected in enumerate(reference.steps[: len(converted.steps)]):
@@ -92,7 +94,7 @@ def _differs(expected: Step, actual: Step) -> bool:
     return any(abs(x - y) > distances.tolerance_of(expected) * x for x, y in norms)
 
 
-def _explain(difference: Difference, repeat_reference: Callable[[int], Run]) -> Verdict:
+def _explain(difference: Difference, repeat_reference: Repeat) -> Verdict:
     cause, converted = causes.likely_cause(difference), difference.converted
     summary = _describe(difference)
     if not cause.is_certain and (source := _find_randomness(difference, repeat_reference)):
@@ -121,22 +123,22 @@ def _describe(difference: Difference) -> str:
     distance = gradient_distance(difference.expected, actual)
     if not distance.is_different:
         return f"{text}, in their norm before clipping."
-    rows = [f"  {each.value:7.1e}  {each.name}" for each in distance.parameters[:3] if each.value]
-    heading = f"{text}, by {distance.total:.1e} of their norm. These parameters differ most:"
+    rows = [f"  {each.value:8.1%}  {each.name}" for each in distance.parameters[:3] if each.value]
+    heading = f"{text}, by {distance.total:.1%} of their norm. These parameters differ most:"
     return "\n".join([heading, *rows])
 
 
-def _find_randomness(difference: Difference, repeat_reference: Callable[[int], Run]) -> str:
+def _find_randomness(difference: Difference, repeat_reference: Repeat) -> str:
     """Returns the evidence that random numbers change the gradients, or ""."""
     expected, reference = difference.expected, difference.reference
-    if not expected.batches and (draws := expected.draws - difference.actual.draws):
-        return f"the ranks do not draw the same {listed(sorted(draws))} as the reference"
-    again = repeat_reference(difference.index + 1).steps
+    sources = listed(sorted({each.source for each in expected.draws - difference.actual.draws}))
+    other_draws = f"the ranks get other numbers from {sources} than the reference"
+    if sources and not difference.has_loader:  # no run can vary them and keep its batches
+        return other_draws
+    again = repeat_reference(difference.index + 1, bool(sources)).steps
     if len(again) <= difference.index or not _differs(expected, again[difference.index]):
         return ""
-    draws = {each for step in difference.steps_until(reference) for each in step.draws}
-    hint = f", and it draws {listed(sorted(draws))}" if draws else ""
-    return f"two runs of {reference.label} differ from each other{hint}"
+    return other_draws if sources else f"two runs of {reference.label} differ from each other"
 
 
 def _check_step_counts(reference: Run, converted: Run) -> Verdict | None:
@@ -193,11 +195,15 @@ def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
         f"by at most {largest:.1e} of their norm, and the tolerance is {tolerance:.0e}."
     ]
     steps = converted.steps[: len(reference.steps)]
-    if reference.has_ended_by(Reason.SAVE) or converted.has_ended_by(Reason.SAVE):
-        paragraphs.append(f"A run ended after step {len(steps)}, before it saved a checkpoint.")
+    shorter = min(reference, converted, key=lambda run: len(run.steps))
+    if shorter.has_ended_by(Reason.SAVE):
+        paragraphs.append(
+            f"hora verify stopped {shorter.label} after step {len(steps)}, so that it saved no "
+            "checkpoint."
+        )
     if len(equal) < len(steps):
-        skipped = len(steps) - len(equal)
-        paragraphs.append(f"Not compared: {skipped} steps with zero or non-finite gradients.")
+        skipped = f"{len(steps) - len(equal)} of {len(steps)} steps"
+        paragraphs.append(f"Not compared: {skipped}, with zero or non-finite gradients.")
     gradients = [each for step in steps for each in step.gradients if each.sketch is not None]
     checked = {each.name for index in equal for each in steps[index].gradients if norm(each)}
     if names := list(dict.fromkeys(each.name for each in gradients if each.name not in checked)):

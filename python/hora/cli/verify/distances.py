@@ -15,6 +15,7 @@ _TOLERANCE_16_BITS = 3e-2
 # Rounding affects one parameter more than all together, especially one with a tiny gradient.
 _PARAMETER_TOLERANCE_FACTOR = 20
 _SMALLEST_SHARE = 1e-3  # of the norm of all gradients; a smaller gradient counts as this large
+_MAX_REST = 0.3  # the share of a difference that a constant factor need not explain
 _COPY_TOLERANCE = 1e-6  # for tensors that two processes compute in the same way
 
 
@@ -77,19 +78,27 @@ def gradient_distance(reference: Step, step: Step, factor: float = 1.0) -> Gradi
 
 
 def constant_factor(reference: Step, step: Step) -> float | None:
-    """Returns the factor by which all gradients of ``step`` differ, if there is one."""
+    """Returns the factor that explains most of the difference between the gradients, if any.
+
+    A sum is not exactly a multiple of the reference, because its unequal parts get rank weights.
+    """
     if not (is_evidence(reference) and is_evidence(step)):
         return None
     pairs = zip(reference.gradients, step.gradients, strict=True)
     product = sum(float(numpy.sum(_values(first) * _values(second))) for first, second in pairs)
     factor = product / norm(*reference.gradients) ** 2
-    return None if gradient_distance(reference, step, factor).is_different else factor
+    rest = gradient_distance(reference, step, factor)
+    is_explained = rest.total <= _MAX_REST * min(abs(1 - factor), 1)
+    return factor if is_explained or not rest.is_different else None
 
 
 def unequal_copies(first: Sequence[Summary], second: Sequence[Summary]) -> list[str]:
-    """Returns the names that both have, and whose values differ."""
-    by_name = {each.name: each for each in first}
-    return [x.name for x in second if x.name in by_name and not are_equal(by_name[x.name], x)]
+    """Returns the names of the tensors that both have, and whose values differ.
+
+    A tensor with another shape does not count, because it may be a cache that fits a rank's inputs.
+    """
+    copies = {(each.name, each.shape): each for each in first}
+    return [x.name for x in second if not are_equal(copies.get((x.name, x.shape), x), x)]
 
 
 def are_equal(first: Summary, second: Summary) -> bool:

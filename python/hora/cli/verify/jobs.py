@@ -40,14 +40,14 @@ class Task:
         size: The number of processes.
         steps: The number of steps after which they end.
         is_distributed: Whether the script sees the variables of the launcher.
-        variant: Selects the random numbers that a step draws and that the worker cannot remove.
+        has_other_seeds: Changes the random numbers of a step that the worker cannot replace.
     """
 
     command: list[str]
     size: int
     steps: int
     is_distributed: bool = True
-    variant: int = 0
+    has_other_seeds: bool = False
 
     @property
     def label(self) -> str:

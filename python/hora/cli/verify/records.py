@@ -36,6 +36,13 @@ class Batch(NamedTuple):
     is_wrapped: bool
 
 
+class Draw(NamedTuple):
+    """A use of random numbers. Two processes that draw the same numbers record equal values."""
+
+    source: str  # an operator with the shape of its result, or a module
+    state: int = 0  # the checksum of that module's generator afterward
+
+
 @dataclass
 class Step:
     """One step of an optimizer, with everything that the script has done since the previous one.
@@ -50,7 +57,7 @@ class Step:
         batches: The batches that the script has taken with autograd enabled.
         samples: A checksum of each of their samples, by its dataset's length and its key.
         inputs_checksum: That of the models' inputs and the losses.
-        draws: The random operations that kept their results, each with its shape.
+        draws: The random numbers that the worker has not replaced.
         has_16_bits: Whether a model has parameters of 16 bits.
     """
 
@@ -63,7 +70,7 @@ class Step:
     batches: list[Batch] = field(default_factory=list)
     samples: dict[tuple[int | None, str], int] = field(default_factory=dict)
     inputs_checksum: int = 0
-    draws: set[str] = field(default_factory=set)
+    draws: set[Draw] = field(default_factory=set)
     has_16_bits: bool = False
 
 

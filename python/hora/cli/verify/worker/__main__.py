@@ -32,6 +32,7 @@ def main(folder: Path, task: Task) -> None:
     for patches in (loaders, noise, numerics, saves, steps):
         patches.install(session)
     seeds.seed_globals(rank)  # rank 0 matches set_seed(0), and a missing seed has an effect
+    session.generators.mark()
     try:
         with noise.FixedNoise(session):
             runpy.run_path(script, run_name="__main__")

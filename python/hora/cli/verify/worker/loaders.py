@@ -14,11 +14,10 @@ from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFe
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
 from hora.cli.verify.records import Batch
-from hora.cli.verify.worker.seeds import Generators
 from hora.cli.verify.worker.session import Session, patch
 from hora.cli.verify.worker.sketches import checksum
 from hora.data.dataset_digest import dataset_length
-from hora.torch.loader.passes import Pass
+from hora.torch.loader import passes
 
 _MAX_REORDERED_SAMPLES = 5_000_000  # reading the order of more takes too long
 _BATCHES_PER_READ = 64
@@ -39,7 +38,7 @@ def install(session: Session) -> None:
     patch(DataLoader, "_get_iterator")(loading.create_iterator)
     patch(_MapDatasetFetcher, "fetch")(loading.fetch)
     patch(_IterableDatasetFetcher, "fetch")(loading.fetch_from_stream)
-    patch(Pass, "take")(loading.take_part)
+    patch(passes, "divide")(loading.divide)
 
 
 class _Loading:
@@ -47,9 +46,10 @@ class _Loading:
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        self.generators = Generators()
+        self.generators = session.generators
         self._searched: set[int] = set()  # the IDs of the datasets
         self._streamed_batches = 0
+        self._part: passes.Part | None = None
 
     def create_iterator(self, _original: object, loader: DataLoader[Any]) -> Any:
         """Returns an iterator without workers, whose processes would lack the seeds."""
@@ -68,14 +68,17 @@ class _Loading:
 
     def fetch(self, _original: object, fetcher: Any, keys: Any) -> Any:
         """Loads each sample with its own seed."""
-        dataset = fetcher.dataset
+        dataset, part, self._part = fetcher.dataset, self._part, None
+        keys = keys if isinstance(keys, list) or not fetcher.auto_collation else list(keys)
+        batch = Batch(_size_of(keys), is_wrapped=False)
+        if part is not None and part.keys is keys:
+            batch = Batch(part.total, is_wrapped=True)
         if not fetcher.auto_collation:  # the dataset loads a whole batch, which is part of the step
-            self._start_batch(_size_of(keys))
+            self._start_batch(batch)
             return fetcher.collate_fn(dataset[keys])
-        keys = list(keys)
         with self.session.suspended(), self.generators.seeded():
             samples = self._load(dataset, keys)
-        self._start_batch(len(keys))
+        self._start_batch(batch)
         return fetcher.collate_fn(samples)
 
     def fetch_from_stream(self, original: Callable[..., Any], fetcher: Any, keys: Any) -> Any:
@@ -83,17 +86,13 @@ class _Loading:
         self._streamed_batches += 1
         with self.session.suspended(), self.generators.seeded("stream", self._streamed_batches):
             batch = original(fetcher, keys)
-        self._start_batch(_size_of(keys))
+        self._start_batch(Batch(_size_of(keys), is_wrapped=False))
         return batch
 
-    def take_part(self, original: Callable[[Pass], bool], current: Pass) -> bool:
-        """Replaces the size of the part that a wrapped loader has loaded by that of its batch."""
-        is_taken, session = original(current), self.session
-        if is_taken and current.latest is not None and session.batch_sizes:
-            session.batch_sizes[0] = current.latest.total
-            if torch.is_grad_enabled() and session.step.batches:
-                session.step.batches[-1] = Batch(current.latest.total, is_wrapped=True)
-        return is_taken
+    def divide(self, original: Callable[..., passes.Part], *args: Any) -> passes.Part:
+        """Remembers the part that a wrapped loader loads next."""
+        self._part = original(*args)
+        return self._part
 
     def _load(self, dataset: Any, keys: list[Any]) -> Any:
         load_several = getattr(dataset, "__getitems__", None)
@@ -109,14 +108,15 @@ class _Loading:
                 recorded[length, text] = checksum(loaded[0])
         return samples
 
-    def _start_batch(self, size: int) -> None:
+    def _start_batch(self, batch: Batch) -> None:
         """Gives the step the same seed on all ranks, whatever the script has seeded or drawn."""
         session = self.session
         if session.is_training and not session.is_suspended:
-            self.generators.seed("step", session.steps, session.task.variant)
-            session.batch_sizes.appendleft(size)
+            self.generators.seed("step", session.steps, session.task.has_other_seeds)
+            self.generators.mark()
+            session.batch_sizes.appendleft(batch.size)
             if self._is_for_training:
-                session.step.batches.append(Batch(size, is_wrapped=False))
+                session.step.batches.append(batch)
 
     @property
     def _is_for_training(self) -> bool:
@@ -168,7 +168,7 @@ def _read(source: Iterator[Any], count: int) -> list[Any]:
 
 def _size_of(keys: Any) -> int:
     is_array = isinstance(keys, torch.Tensor | numpy.ndarray) and keys.ndim > 0
-    return len(keys) if is_array or isinstance(keys, list) else 1
+    return len(keys) if is_array or isinstance(keys, list | range) else 1
 
 
 def _initialize_as_worker(loader: DataLoader[Any]) -> None:

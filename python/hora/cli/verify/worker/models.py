@@ -43,8 +43,11 @@ class Models:
 
     def has_16_bits(self) -> bool:
         """Returns whether a parameter is a float16 or bfloat16 tensor."""
-        modules = self._modules.values()
-        return any(x.dtype in _16_BITS for each in modules for x in each.parameters(recurse=False))
+        return any(
+            parameter.dtype in _16_BITS
+            for module in self._modules.values()
+            for _, parameter in nn.Module.named_parameters(module, recurse=False)
+        )
 
     def _roots(self) -> list[nn.Module]:
         """Returns the outermost modules. The wrappers that a conversion may add do not count."""
@@ -59,11 +62,13 @@ def _is_wrapper(module: nn.Module) -> bool:
 
 
 def _children(module: nn.Module) -> Iterator[nn.Module]:
-    for child in module.children():
+    for child in nn.Module.children(module):
         yield from _children(child) if _is_wrapper(child) else [child]
 
 
 def _named_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
+    # A model may override these methods, for example to hide its frozen parameters.
+    parameters, buffers = nn.Module.named_parameters(model), nn.Module.named_buffers(model)
+    for name, tensor in itertools.chain(parameters, buffers):
         if not is_lazy(tensor) and not tensor.is_meta:
             yield name, tensor

@@ -11,15 +11,15 @@ results, except for dropout and for functions such as ``randn_like``.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
-from statistics import NormalDist
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from hora.cli.verify.records import Reason
+from hora.cli.verify.records import Draw, Reason
 from hora.cli.verify.worker.session import Session, patch
 from hora.torch.loader.passes import divide
 
@@ -38,7 +38,7 @@ Arguments = dict[str, Any]
 def install(session: Session) -> None:
     """Patches NumPy's global functions, and registers the hooks that ``FixedNoise`` needs."""
     for name in _NUMPY_FUNCTIONS:
-        patch(numpy.random, name)(functools.partial(_draw_with_numpy, session, name))
+        patch(numpy.random, name)(functools.partial(_draw_with_numpy, session))
     torch.nn.modules.module.register_module_parameter_registration_hook(
         lambda *_: session.batch_sizes.clear()  # a new model needs its random initial values
     )
@@ -75,14 +75,12 @@ class FixedNoise(TorchDispatchMode):
         fill = _FILLS.get(name.rstrip("_").removesuffix("_like"))
         if fill is None or is_parameter or not self._is_in_step(name):
             result = function(*args, **kwargs)
-            if session.is_training and not is_parameter and isinstance(result, torch.Tensor):
-                session.step.draws.add(f"torch.{name} of shape {list(result.shape)}")
+            if not is_parameter and isinstance(result, torch.Tensor):
+                session.step.draws.add(Draw(f"torch.{name} with the shape {list(result.shape)}"))
             return result
         self._count_draw(name)
-        generator = kwargs.get("generator") or torch.default_generator
-        state = generator.get_state()
-        result = function(*args, **kwargs)
-        generator.set_state(state)  # the number of values depends on the part's size
+        with _without_advancing(kwargs.get("generator")):  # by a count that depends on the part
+            result = function(*args, **kwargs)
         fill(result, arguments, functools.partial(self._quantile, name))
         return result
 
@@ -114,6 +112,18 @@ class FixedNoise(TorchDispatchMode):
             )
 
 
+@contextmanager
+def _without_advancing(generator: torch.Generator | None) -> Iterator[None]:
+    """Restores a generator, or else the default ones, at the end of the block."""
+    generators = [generator or torch.default_generator]
+    if generator is None and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        generators.append(torch.cuda.default_generators[torch.cuda.current_device()])
+    states = [each.get_state() for each in generators]
+    yield
+    for each, state in zip(generators, states, strict=True):
+        each.set_state(state)
+
+
 @functools.cache
 def _describe(function: Any) -> tuple[list[str], bool, bool]:
     """Returns an operator's argument names, and whether it is random and has built-in dropout."""
@@ -132,7 +142,7 @@ def _rows_in_batch(session: Session, count: int) -> Sequence[int] | None:
 
 
 def _draw_with_numpy(
-    session: Session, name: str, original: Callable[..., Any], *args: Any, **kwargs: Any
+    session: Session, original: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
     """Draws one value for each sample of a batch. Other results stay as they are."""
     if session.is_suspended or not session.is_training:
@@ -142,7 +152,6 @@ def _draw_with_numpy(
     if not isinstance(result, numpy.ndarray) or result.ndim == 0 or result.size == 0:
         return result
     if (rows := _rows_in_batch(session, len(result))) is None:
-        session.step.draws.add(f"numpy.random.{name} of shape {list(result.shape)}")
         return result
     for index, row in enumerate(rows):
         numpy.random.seed(row)
@@ -162,7 +171,7 @@ def _uniform(result: torch.Tensor, arguments: Arguments, quantile: Quantile) -> 
 
 def _normal(result: torch.Tensor, arguments: Arguments, quantile: Quantile) -> None:
     share = quantile(result)
-    value = _CONSTANT if share is None else share.apply_(NormalDist().inv_cdf).to(result.device)
+    value = _CONSTANT if share is None else torch.special.ndtri(share).to(result.device)
     _assign(result, arguments.get("mean", 0) + arguments.get("std", 1) * value)
 
 

@@ -29,7 +29,7 @@ def install(session: Session) -> None:
         return result, mean.clone(), variance.clone()
 
     @patch(torch.autocast, "__init__")
-    def create_autocast(
+    def create_autocast(  # noqa: PLR0917 - the signature of torch.autocast
         original: Callable[..., None],
         context: torch.autocast,
         device_type: str,

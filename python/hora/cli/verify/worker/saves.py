@@ -30,7 +30,8 @@ def install(session: Session) -> None:
     saves = _Saves(session)
     for owner in (torch, torch.serialization):
         patch(owner, "save")(saves.save)
-    for owner in (builtins, io):
+        patch(owner, "load")(saves.load)
+    for owner in (builtins, io, Path):
         patch(owner, "open")(saves.open)
     patch(primary, "save_atomically")(saves.save_atomically)
     with suppress(ImportError):  # Hugging Face's libraries save with it
@@ -94,14 +95,19 @@ class _Saves:
             is_regular = os.path.isfile(file) or not os.path.lexists(file)
             if mode in _TRUNCATING_MODES and is_regular and not (args or kwargs):
                 return _TRUNCATING_MODES[mode](_UntruncatedFile(os.fspath(file), mode))
-            if mode == "rb" and self._copies.exists() and self._copy_of(file).exists():
-                file = self._copy_of(file)
+            if mode == "rb":
+                file = self._source(file)
         return original(file, mode, *args, **kwargs)
+
+    def load(self, original: Callable[..., Any], f: Any, *args: Any, **kwargs: Any) -> Any:
+        return original(self._source(f), *args, **kwargs)
 
     def save(
         self, original: Callable[..., None], obj: Any, f: Any, *args: Any, **kwargs: Any
     ) -> None:
-        if (target := self._target(f)) is not None:
+        # Pickling a tensor saves its storage to a buffer. A trainer writes its buffer to a file.
+        is_pickling = torch.is_storage(obj) and isinstance(f, io.BytesIO)
+        if (target := f if is_pickling else self._target(f)) is not None:
             original(obj, target, *args, **kwargs)
 
     def save_atomically(self, original: Callable[..., None], path: str, write: Any) -> None:
@@ -117,8 +123,6 @@ class _Saves:
         """Returns where to save instead, or None for nowhere. May end the process."""
         session, raw = self._session, getattr(file, "raw", None)
         is_path = isinstance(file, str | os.PathLike)
-        if not (is_path or hasattr(file, "name")):
-            return file  # a buffer in memory, as when a tensor is pickled
         is_untouched = isinstance(raw, _UntruncatedFile) and raw.must_truncate
         if session.steps or session.has_ended:
             if isinstance(raw, _UntruncatedFile) and is_untouched:
@@ -135,5 +139,12 @@ class _Saves:
         self._copies.mkdir(exist_ok=True)
         return self._copy_of(file)
 
+    def _source(self, file: Any) -> Any:
+        """Returns the file from which to read instead."""
+        is_path = isinstance(file, str | os.PathLike)
+        has_copy = is_path and self._copies.exists() and self._copy_of(file).exists()
+        return self._copy_of(file) if has_copy else file
+
     def _copy_of(self, path: Any) -> Path:
-        return self._copies / hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()
+        name = hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()
+        return self._copies / (name + Path(path).suffix)  # the suffix may select the format

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import pickle
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ from zlib import crc32
 import numpy
 import torch
 
+from hora.cli.verify.records import Draw
 from hora.torch.loader.generators import GLOBAL_GENERATORS, preserving_states
 
 _KINDS = random.Random, numpy.random.RandomState, numpy.random.Generator
@@ -29,6 +31,7 @@ class Generators:
 
     def __init__(self) -> None:
         self._created: list[Any] = []
+        self._states: set[Draw] = set()  # at the latest mark
 
     def search(self) -> None:
         """Finds the generators that exist now, such as those of an augmentation library."""
@@ -46,9 +49,28 @@ class Generators:
             else:
                 generator.seed(seed)
 
+    def mark(self) -> set[Draw]:
+        """Returns the generators of ``random`` and NumPy that have advanced since the last call."""
+        states: list[tuple[str, Any]] = [
+            ("random", random.getstate()),
+            ("numpy.random", numpy.random.get_state()),
+        ]
+        states += map(_state_of, self._created)
+        before = self._states
+        self._states = {Draw(name, crc32(pickle.dumps(state))) for name, state in states}
+        return self._states - before
+
     @contextmanager
     def seeded(self, *key: object) -> Iterator[None]:
         """Calls ``seed``, and restores the global generators at the end of the block."""
         with preserving_states(GLOBAL_GENERATORS):
             self.seed(*key)
             yield
+
+
+def _state_of(generator: Any) -> tuple[str, Any]:
+    if isinstance(generator, random.Random):
+        return "random", generator.getstate()
+    if isinstance(generator, numpy.random.RandomState):
+        return "numpy.random", generator.get_state()
+    return "numpy.random", generator.bit_generator.state

@@ -17,6 +17,7 @@ from hora.cli.verify import records
 from hora.cli.verify.jobs import Task
 from hora.cli.verify.records import End, Reason, Step
 from hora.cli.verify.worker.models import Models
+from hora.cli.verify.worker.seeds import Generators
 
 
 class Session:
@@ -38,6 +39,7 @@ class Session:
         self.task = task
         self.rank = rank
         self.models = Models()
+        self.generators = Generators()
         self.step = Step()
         self.steps = 0
         self.is_training = False
@@ -58,6 +60,7 @@ class Session:
 
     def finish_step(self) -> None:
         """Writes the record of the step. Ends the process after the last one."""
+        self.step.draws |= self.generators.mark()
         records.append(self.folder, self.rank, self.step)
         self.step = Step()
         self.steps += 1

@@ -40,10 +40,11 @@ def sketch(tensor: torch.Tensor) -> Sketch:
 def checksum(value: Any, start: int = 0) -> int:
     """Returns a checksum of the tensors, arrays, numbers and strings in a nested value."""
     if isinstance(value, torch.Tensor):
-        is_readable = not (value.is_meta or value.is_nested or value.layout is not torch.strided)
+        if value.is_nested or value.layout is not torch.strided:
+            return start
         try:
-            data = _flattened(value).cpu().contiguous().view(torch.uint8) if is_readable else None
-            return start if data is None else crc32(data.numpy().data, start)
+            values = _flattened(value).cpu().clone(memory_format=torch.contiguous_format)
+            return crc32(values.view(torch.uint8).numpy().data, start)
         except (RuntimeError, TypeError):  # a tensor without storage, as under torch.vmap
             return start
     if isinstance(value, numpy.ndarray | numpy.generic):

@@ -178,7 +178,8 @@ class _Recorder:
         changing += [
             x for x in session.models.tensors().items() if not isinstance(x[0], nn.Parameter)
         ]
-        session.step.updated = [_summary(name, each) for each, name in changing]
+        if session.task.size > 1:  # only the ranks compare these
+            session.step.updated = [_summary(name, each) for each, name in changing]
         for parameter, value in self._saved.items():
             parameter.data.copy_(value)
         self._saved, self._passes = {}, 0
