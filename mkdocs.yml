@@ -35,6 +35,7 @@ nav:
       - FAQ: faq.md
   - Guides:
       - guides/training.md
+      - guides/verify.md
       - guides/collectives.md
       - guides/running.md
       - guides/large-hosts.md

@@ -7,6 +7,7 @@ import re
 import sys
 from pathlib import Path
 
+from support.cli import conversions
 from support.jobs.bare import BARE
 from support.package import manual
 
@@ -31,6 +32,8 @@ def prepare(folder: Path, page: str) -> dict[str, str]:
     (folder / "train.py").write_text(_TRAIN)
     (folder / "examples").symlink_to(manual.ROOT / "examples")
     (folder / "jobs").mkdir(mode=0o700)
+    (folder / "verify").mkdir()  # only hora verify needs a train.py that imports PyTorch
+    conversions.write(folder / "verify", conversions.CLASSIFIER)
     for name, text in manual.files(page).items():
         (folder / name).write_text(text)
     return {
@@ -46,6 +49,8 @@ def shell(command: str, folder: Path) -> list[str]:
         (args for prefix, args in _DRY_RUN_ARGS.items() if command.startswith(prefix)), ""
     )
     directory = manual.ROOT if extra_args and "hora" not in command else folder
+    if command.startswith("hora verify"):
+        directory = folder / "verify"
     if command.startswith("torchrun"):  # use fewer ranks, because each one imports torch
         command = command.replace(" 4 ", " 2 ")
     return ["bash", "-ec", f"cd {directory}\n{command} {extra_args}"]
@@ -53,6 +58,9 @@ def shell(command: str, folder: Path) -> list[str]:
 
 def check(command: str, output: str) -> None:
     """Asserts that all ranks that the command requests have trained together."""
+    if command.startswith("hora verify"):
+        assert "PASSED: The gradients agree in 6 steps" in output, output
+        return
     if "train.py" not in command or "hora kubernetes" in command:
         return
     found = [(int(rank), int(size)) for rank, size in re.findall(r"rank (\d+) of (\d+)", output)]
