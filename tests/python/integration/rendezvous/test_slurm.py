@@ -174,8 +174,7 @@ def test_both_ways_of_starting_have_the_same_ranks(slurm, tmp_path, allocation):
     notes = re.findall("hora: .*", (tmp_path / "log").read_text())
     assert [note for note in notes if "the store listens on" not in note] == []
     actual = dict(line.partition("=")[::2] for line in (tmp_path / "env").read_text().splitlines())
-    recorded = (allocation.environment, allocation.recent_environment)
-    assert any(each.items() <= actual.items() for each in recorded), actual
+    assert any(each.items() <= actual.items() for each in allocation.environments)
     for name in ways:
         ranks = [line.split() for line in (tmp_path / name).read_text().splitlines()]
         assert {tuple(rank[1:3]) for rank in ranks} == {("0.1", "auth")}, name
@@ -237,6 +236,7 @@ _CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
     [("kill", [0, 1, 2, 3]), (_CANCEL.format("TERM"), [2, 3]), (_CANCEL.format("KILL"), [2, 3])],
     ids=["a rank", "a node is taken back", "a node is lost"],
 )
+@pytest.mark.allow_stderr("rank 1 is now rank 0")  # the job's state has its own sync()
 def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
     launcher = (*HORARUN, "--slurm", "--min-np", "2", "--no-prefix")
     argv = checksum_job.program(tmp_path, len(slots), {"0 5": fault})

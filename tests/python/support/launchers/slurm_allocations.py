@@ -18,6 +18,7 @@ class Allocation(NamedTuple):
     horarun: str  # further options of horarun
     ranks: tuple[int, int]  # on the nodes n1 and n2
     gpus: tuple[int, int] | None = None  # the numbers that the ranks of each node see together
+    changes: tuple[str, ...] = ()  # for each newer release, the variables that have other values
 
     @property
     def environment(self) -> dict[str, str]:
@@ -34,6 +35,12 @@ class Allocation(NamedTuple):
         }
         resources = ",".join(f"{name}={count}" for name, count in counts.items() if count)
         return variables | ({"SLURM_TRES_PER_TASK": resources} if resources else {})
+
+    @property
+    def environments(self) -> list[dict[str, str]]:
+        """The variables of each recorded release."""
+        changed = [self._replace(variables=f"{self.variables} {each}") for each in self.changes]
+        return [self.environment, *(each.recent_environment for each in changed or [self])]
 
 
 def _nodes(cpus: str, tasks: str, others: str = "") -> str:
@@ -62,7 +69,8 @@ ALLOCATIONS = [
     Allocation("-N2 -n4", _UNEVEN, "--nproc-per-node=2", (2, 2)),
     Allocation("-N2 -n4", _UNEVEN, "--nproc-per-node=1", (1, 1)),
     Allocation("-N2 -n3 --ntasks-per-node=2",
-               _nodes("2(x2)", "2(x2)", "NTASKS=3 NTASKS_PER_NODE=2"), "", (2, 1)),
+               _nodes("2(x2)", "2(x2)", "NTASKS=3 NTASKS_PER_NODE=2"), "", (2, 1),
+               changes=("TASKS_PER_NODE=2,1", "TASKS_PER_NODE=2,1 JOB_CPUS_PER_NODE=2,1")),
     Allocation("-N2 --ntasks-per-node=1 -c8", _FOR_TORCHRUN, "", (1, 1)),
     Allocation("-N2 --ntasks-per-node=1 -c8", _FOR_TORCHRUN, "--nproc-per-node=2", (2, 2)),
     Allocation("-N2 --ntasks-per-node=1 -c8", _FOR_TORCHRUN, "-np 4", (2, 2)),
