@@ -438,6 +438,15 @@ def test_new_head_is_found_whatever_rank_0_keeps_of_a_temporary_container(hvd, k
     check_training(hvd, body, optimizer)
 
 
+def test_new_layer_is_found_in_a_part_without_new_parameters(hvd):
+    body, head = make_model(), make_model()
+    optimizer = wrap(hvd, nn.ModuleList([body, head]))
+    body.append(nn.BatchNorm1d(3, affine=False))
+    head.append(nn.BatchNorm1d(3))
+    optimizer.add_param_group({"params": head[-1].parameters()})
+    check_training(hvd, nn.Sequential(body, head), optimizer)
+
+
 @pytest.mark.parametrize("is_option", [False, True], ids=["layers", "option"])
 def test_ranks_with_different_statistics_raise(hvd, is_option):
     model = make_model(nn.Sequential(nn.BatchNorm1d(3), nn.BatchNorm1d(3)))

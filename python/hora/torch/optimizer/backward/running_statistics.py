@@ -76,10 +76,10 @@ class RunningStatistics:
     def search(self, new_ids: set[int]) -> None:
         """Finds the layers again. All ranks call it in the same step, with their new parameters."""
         for root, part in self._model.parts() if self._model else ():
-            if root and new_ids.isdisjoint(map(id, part.parameters())):
-                continue  # other ranks may have freed this part, so its layers stay as they are
-            for path in [x for x in self._layers if not root or f"{x}.".startswith(f"{root}.")]:
-                del self._references[path], self._layers[path]
+            # Other ranks may have freed a part without new parameters, so it keeps its layers.
+            if not (root and new_ids.isdisjoint(map(id, part.parameters()))):
+                for path in [x for x in self._layers if not root or f"{x}.".startswith(f"{root}.")]:
+                    del self._references[path], self._layers[path]
             for path, module in part.named_modules(prefix=root, remove_duplicate=False):
                 if (buffers := _buffers_of(module)) is not None:
                     self._layers[path] = buffers
