@@ -12,7 +12,7 @@ class PrefetchCheck:
     """Follows one iteration, and warns once if a use may get the part sizes of another batch.
 
     A use is a backward pass, a step, or a call such as ``gather``. A script has prefetched if it
-    takes n further batches before its first use, and makes the same use n times after the loader's
+    asks for n further batches before its first use, and repeats a use n times after the loader's
     end. That finds ``list(loader)``, but neither a prefetcher that never ends nor a ``cycle``.
 
     Attributes:
@@ -25,7 +25,7 @@ class PrefetchCheck:
         self.divisions: set[int] = set()
         self._may_warn = rank == 0
         self._ranks = ranks
-        self._lead = 0  # the further batches that the script has taken before its first use
+        self._lead = 0  # the further calls of next() before the script's first use
         self._training_at_start: int | None = None  # None after a call, which is also a use
         self._has_gradients = False
         self._late_uses: dict[str, int] = {}  # after the end, by kind
@@ -38,6 +38,11 @@ class PrefetchCheck:
             self._lead += 1
         self.divisions.add(division)
         self._has_gradients |= torch.is_grad_enabled()
+
+    def count_end(self) -> None:
+        """Records that the script has asked for a batch after the last one."""
+        self._lead += not self.has_ended and counts.total == self._training_at_start
+        self.has_ended = True
 
     def check_call(self, name: str, *, needs_sizes: bool) -> None:
         """Checks a call. Without ``needs_sizes``, it depends only on which ranks have no sample."""

@@ -222,4 +222,14 @@ def _are_fields(rows: Sequence[Any], size: int) -> bool:
     lists = [item for item in rows if isinstance(item, (list, tuple))]
     if len(rows) < 2 or not arrays or [len(item) for item in arrays + lists] != [size] * len(rows):
         return False
-    return len(rows) != size or bool(lists) or len({(x.dtype, x.ndim) for x in arrays}) > 1
+    if lists or len({(each.dtype, each.ndim) for each in arrays}) > 1:
+        return True
+    return len(rows) != size and (isinstance(rows, tuple) or not _are_slices(arrays))
+
+
+def _are_slices(arrays: Sequence[Any]) -> bool:
+    """Returns whether the items are different views of one array, as a selection of its rows is."""
+    if all(isinstance(each, numpy.ndarray) for each in arrays):
+        return all(each.base is not None and each.base is arrays[0].base for each in arrays)
+    storages = {each.untyped_storage().data_ptr() for each in arrays if not each.is_sparse}
+    return len(storages) == 1 and len({each.storage_offset() for each in arrays}) > 1

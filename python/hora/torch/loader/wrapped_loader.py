@@ -354,7 +354,7 @@ class WrappedLoader(DataLoader[T_co]):
             self._draw_check.count_batch()
 
     def _on_end(self, ended: Pass) -> None:
-        ended.prefetch_check.has_ended = True
+        ended.prefetch_check.count_end()
         outer = self._progress.running_pass()
         if outer is not None and outer.latest is not None:
             self._select_batch(outer)

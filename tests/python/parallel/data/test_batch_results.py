@@ -195,6 +195,8 @@ def test_sequence_of_fields_causes_a_warning_and_one_of_rows_does_not(hvd, size,
         ragged = loader.gather(kind(torch.zeros(int(each)) for each in part))
         assert [len(row) for row in ragged] == list(range(size * hvd.size()))
         assert len(loader.gather(kind(torch.eye(size)))) == size * hvd.size()
+        for scores in torch.ones(3, size), numpy.ones((3, size)):  # a selection of rows
+            assert len(loader.gather(list(scores))) == 3 * hvd.size()
         pairs = [(part / 2, part), (part, list(map(str, part)))] + [(part, part)] * (size != 2)
         for pair in pairs:
             with pytest.warns(RuntimeWarning, match=r"2 fields.*gather\(scores, labels\)"):

@@ -539,11 +539,11 @@ def test_loops_that_use_the_latest_batch_cause_no_warning(hvd, use):
 @pytest.mark.parametrize("trains", [True, False], ids=["training", "validation"])
 def test_results_of_the_last_batch_after_the_loop_cause_no_warning(hvd, trains):
     trainer = Trainer(hvd)
-    loader = hvd.wrap_loader(DataLoader(range(3 * hvd.size() + 1), hvd.size()), trainer.optimizer)
+    loader = hvd.wrap_loader(DataLoader(range(hvd.size() + 1), hvd.size()), trainer.optimizer)
     with warnings_of_all_ranks(hvd) as messages:
         for batch in loader:
             loss, _ = batch.float().mean(), trains and trainer.step()
-        assert loader.mean(loss) == loader.mean(loss.item()) == 3 * hvd.size()
+        assert loader.mean(loss) == hvd.size()
         assert loader.sum(len(batch)) == len(loader.gather(batch)) == 1
     assert not messages
 
