@@ -20,7 +20,7 @@ from pathlib import Path
 
 from python_imports import check_python_imports
 from source_tree import Changed, Problem, SourceFile, read_tree, run_check, select
-from torch_private_names import LIST, TRAINER_LIST, check_private_names
+from torch_private_names import LIST, TRAINER_LIST, VERIFY_LIST, check_private_names
 
 CONTRACTS = Path(".importlinter")
 TABLE = Path("csrc/hora/CMakeLists.txt")
@@ -30,6 +30,7 @@ RULE_FILES = {
     TABLE,
     LIST,
     TRAINER_LIST,
+    VERIFY_LIST,
     Path("tools/check_layers.py"),
     Path("tools/python_imports.py"),
     Path("tools/torch_private_names.py"),

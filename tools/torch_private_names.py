@@ -15,6 +15,7 @@ from pathlib import Path
 from source_tree import Changed, Problem, SourceFile, select
 
 LIST = Path("python/hora/torch_patches/private_names.py")
+VERIFY_LIST = Path("python/hora/cli/verify/worker/private_names.py")
 TRAINER_LIST = Path("python/hora/_internal/framework_support.py")
 _RECOVERY = Path("python/hora/recovery")
 # These paths use PyTorch's objects without importing it. Other files may use other frameworks.
@@ -40,8 +41,12 @@ def check_private_names(
     if not (root / LIST).exists():
         return
     namespace = runpy.run_path(str(root / LIST))
-    listed = [name.replace("()", "") for name in namespace["names_of"](*namespace["NAMES"])]
-    sources = [source for source in files if source.path not in (LIST, TRAINER_LIST)]
+    lists = {LIST: namespace["names_of"](*namespace["NAMES"])}
+    if (root / VERIFY_LIST).exists():
+        lists[VERIFY_LIST] = runpy.run_path(str(root / VERIFY_LIST))["NAMES"]
+    list_of = {name.replace("()", ""): path for path, names in lists.items() for name in names}
+    listed = list(list_of)
+    sources = [source for source in files if source.path not in (*lists, TRAINER_LIST)]
     known = _STANDARD_LIBRARY | _FSSPEC
     known |= {name.rpartition(".")[2] for name in listed}
     trainer_names = _trainer_names(root)
@@ -64,12 +69,13 @@ def check_private_names(
             for line, name in _private_uses(tree, aliases)
             if (not _is_listed(name, listed) if "." in name else uses_torch and not is_known(name))
         }
+        own_list = VERIFY_LIST if source.path.parent == VERIFY_LIST.parent else LIST
         for name, line in missing.items():
-            yield source.problem(line, f"{name} is private to PyTorch; add it to {LIST}")
+            yield source.problem(line, f"{name} is private to PyTorch; add it to {own_list}")
     words = {word for source in sources for word in re.findall(r"\w+", source.text)}
     for name in listed:
         if name.rpartition(".")[2] not in words:
-            yield Problem(LIST, 1, f"no source uses {name}; remove it")
+            yield Problem(list_of[name], 1, f"no source uses {name}; remove it")
 
 
 def _trainer_names(root: Path) -> set[str]:

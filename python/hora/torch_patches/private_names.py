@@ -149,13 +149,6 @@ NAMES = {
         "torch.utils.data.dataloader._MultiProcessingDataLoaderIter": "_try_put_index",
         "torch.utils._python_dispatch": "TorchDispatchMode",
     },
-    # The processes of `hora verify`. Only the tests check these.
-    "verify": {
-        "torch._ops.OpOverload()": "_schema",
-        "torch.utils.data._utils.fetch": "_IterableDatasetFetcher.fetch _MapDatasetFetcher.fetch",
-        "torch.utils.data._utils.worker": "WorkerInfo _worker_info",
-        "torch.utils.data.dataloader": "_SingleProcessDataLoaderIter",
-    },
     # hora works without these: it tests for them, only sets them, or uses them in old versions
     # or in CUDA builds.
     "optional": {

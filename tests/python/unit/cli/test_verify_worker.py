@@ -5,12 +5,13 @@ from __future__ import annotations
 import numpy
 import pytest
 import torch
+from hora._internal.name_lookup import exists
 from hora.cli.verify.jobs import Task
+from hora.cli.verify.worker import private_names
 from hora.cli.verify.worker.models import Models
 from hora.cli.verify.worker.noise import FixedNoise
 from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.sketches import checksum, sketch
-from hora.torch_patches.private_names import missing_names
 from torch import nn
 from torch.nn import functional
 
@@ -18,7 +19,7 @@ pytestmark = [pytest.mark.torch_version, pytest.mark.torch_api]
 
 
 def test_pytorch_has_the_private_names():
-    assert missing_names("verify") == []
+    assert [name for name in private_names.NAMES if not exists(name)] == []
 
 
 @pytest.mark.parametrize("shape", [(), (5,), (127, 127), (600, 1016)])

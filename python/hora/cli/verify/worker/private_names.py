@@ -1,0 +1,13 @@
+"""The private names of PyTorch that only this folder uses. Only the tests check that they exist.
+
+tools/check_layers.py reads this list together with that of ``hora.torch_patches``.
+"""
+
+NAMES = [
+    "torch._ops.OpOverload()._schema",
+    "torch.utils.data._utils.fetch._IterableDatasetFetcher.fetch",
+    "torch.utils.data._utils.fetch._MapDatasetFetcher.fetch",
+    "torch.utils.data._utils.worker.WorkerInfo",
+    "torch.utils.data._utils.worker._worker_info",
+    "torch.utils.data.dataloader._SingleProcessDataLoaderIter",
+]
