@@ -13,6 +13,7 @@ import sys
 import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from hora.cli.arguments import ArgumentParser
 from hora.cli.interrupts import Interrupted, raise_on_signal
@@ -134,7 +135,6 @@ def _run(task: Task, purpose: str = "") -> Run:
 
 
 def _wrap(paragraph: str) -> str:
-    """Wraps the first line. Further ones are a table or the output of a script."""
-    first, *rest = paragraph.split("\n")
-    lines = textwrap.wrap(first, _COLUMNS, break_long_words=False, break_on_hyphens=False)
-    return "\n".join(lines + rest)
+    """Wraps the lines without an indentation. The others are code or a table."""
+    fill = partial(textwrap.fill, width=_COLUMNS, break_long_words=False, break_on_hyphens=False)
+    return "\n".join(line if line[:1] == " " else fill(line) for line in paragraph.split("\n"))

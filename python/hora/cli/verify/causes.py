@@ -13,17 +13,19 @@ from hora.cli.verify.records import Run, Step
 
 _SEED = "Call hvd.set_seed(0) before the script creates or splits its data and creates its models"
 _WHOLE_LOSS = (
-    "Gather every tensor that the loss uses, as in outputs, labels = loader.gather(outputs, "
-    "labels, with_grad=True). If they are too large for that, use loss = loader.mean(loss, count, "
-    "with_grad=True) with the number of terms in this rank's mean, or loader.sum(loss, "
-    "with_grad=True) for a sum"
+    "For any loss, gather every tensor that it uses:\n"
+    "  outputs, labels = loader.gather(outputs, labels, with_grad=True)\n"
+    "Large outputs can use loader.sum for a sum, or loader.mean for a mean of independent terms, "
+    "but not for a Dice or contrastive loss. The count must be the divisor of this rank's mean:\n"
+    "  loss = loader.mean(loss, (labels != ignore_index).sum(), with_grad=True)"
 )
-_PASS_OPTIMIZERS = "hvd.wrap_loader(loader, optimizer) must get every optimizer"
+WRAP_LOADER = "\n  loader = hvd.wrap_loader(loader, optimizer)"
+_PASS_OPTIMIZERS = "Pass every optimizer to hvd.wrap_loader"
 _FACTOR_TOLERANCE = 0.15
 
 
 class Cause(NamedTuple):
-    """``is_certain`` means that random numbers cannot be the cause instead."""
+    """A remedy may end with indented code. ``is_certain`` rules out random numbers as the cause."""
 
     text: str
     remedy: str
@@ -85,8 +87,8 @@ def likely_cause(difference: Difference) -> Cause:
         "The loss is not a plain mean over independent samples. It may have class weights, "
         "padding, terms with different divisors, or samples that interact, as in a contrastive "
         "loss",
-        f"{_WHOLE_LOSS}. Also, {_PASS_OPTIMIZERS}, and a sample's result must not depend on the "
-        "padding of its batch",
+        f"{_PASS_OPTIMIZERS}, and check that padding does not change a sample's result. "
+        f"{_WHOLE_LOSS}",
     )
 
 
@@ -147,8 +149,8 @@ def _not_averaged(difference: Difference) -> Cause | None:
                 f"The gradients of this {own.optimizer} optimizer are not averaged, so the "
                 f"parameters will differ between the ranks. Ranks 0 and {rank} have different "
                 f"gradients for {listed(names)}",
-                "Write optimizer = hvd.wrap_optimizer(optimizer, model) for every optimizer, and "
-                "use only the result",
+                "Wrap every optimizer, and use only the result:\n"
+                "  optimizer = hvd.wrap_optimizer(optimizer, model)",
                 is_certain=True,
             )
     return None
@@ -205,7 +207,7 @@ def _other_batches(difference: Difference) -> Cause | None:
     return Cause(
         text,
         "Keep the dataset, the sampler and the batch size of the original, without a "
-        "DistributedSampler, and write loader = hvd.wrap_loader(loader, optimizer)",
+        f"DistributedSampler, and wrap the loader:{WRAP_LOADER}",
     )
 
 
@@ -293,5 +295,5 @@ def _without_loader(difference: Difference) -> Cause | None:
         "or may lack their rank weights",
         f"{_SEED}. Let every rank draw the same batch and keep its part, and pass the number of "
         "terms in the part's mean to optimizer.set_weight. If samples interact in the loss, use "
-        "a DataLoader and loader.gather(..., with_grad=True)",
+        "a DataLoader and loader.gather with with_grad=True",
     )

@@ -124,7 +124,7 @@ def _describe(difference: Difference) -> str:
     if not distance.is_different:
         return f"{text}, in their norm before clipping."
     rows = [f"  {each.value:8.1%}  {each.name}" for each in distance.parameters[:3] if each.value]
-    heading = f"{text}, by {distance.total:.1%} of their norm. These parameters differ most:"
+    heading = f"{text}, by {distance.total:.1%} of their norm.\nThese parameters differ most:"
     return "\n".join([heading, *rows])
 
 
@@ -163,12 +163,11 @@ def _check_step_counts(reference: Run, converted: Run) -> Verdict | None:
 
 def _check_division(converted: Run) -> Verdict | None:
     """Returns a verdict if the ranks all trained on the same samples."""
-    first, *others = (
-        [(step.samples, step.inputs_checksum) for step in each.steps[: len(converted.steps)]]
-        for each in converted.processes
-    )
-    if not others or any(each != first for each in others):
-        return None
+    first, *others = converted.processes
+    for process in others:  # rank 0 may do more, such as generate images
+        for own, other in zip(first.steps, process.steps, strict=False):
+            if not (other.samples.items() <= own.samples.items() and other.inputs <= own.inputs):
+                return None
     summary = "The ranks all trained on the same samples"
     batches = [batch for step in converted.steps for batch in step.batches]
     if batches and all(batch.is_wrapped and batch.size == 1 for batch in batches):
@@ -177,8 +176,8 @@ def _check_division(converted: Run) -> Verdict | None:
         )
     cause = Cause(
         "The script does not divide its batches, so every rank repeats the work of the others",
-        "Write loader = hvd.wrap_loader(loader, optimizer), and iterate over the result. Without a "
-        "DataLoader, let each rank keep its part of a batch, as the training guide shows",
+        "Without a DataLoader, let each rank keep its part of a batch, as the training guide "
+        f"shows. Otherwise, iterate over the wrapped loader:{causes.WRAP_LOADER}",
     )
     return _differ(f"{summary}. Only for that reason do the gradients agree.", cause, converted)
 
@@ -212,7 +211,8 @@ def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
 
 
 def _differ(summary: str, cause: Cause, converted: Run) -> Verdict:
-    paragraphs = [f"FAILED: {summary}", f"Likely cause: {cause.text}.", f"Remedy: {cause.remedy}."]
+    remedy = cause.remedy if "\n" in cause.remedy else f"{cause.remedy}."
+    paragraphs = [f"FAILED: {summary}", f"Likely cause: {cause.text}.", f"Remedy: {remedy}"]
     return Verdict(Status.DIFFER, paragraphs + _warnings(converted))
 
 

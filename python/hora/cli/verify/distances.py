@@ -88,7 +88,8 @@ def constant_factor(reference: Step, step: Step) -> float | None:
     product = sum(float(numpy.sum(_values(first) * _values(second))) for first, second in pairs)
     factor = product / norm(*reference.gradients) ** 2
     rest = gradient_distance(reference, step, factor)
-    is_explained = rest.total <= _MAX_REST * min(abs(1 - factor), 1)
+    limit = _MAX_REST * min(abs(1 - factor), 1)
+    is_explained = rest.total <= limit and rest.parameters[0].value <= 3 * limit
     return factor if is_explained or not rest.is_different else None
 
 

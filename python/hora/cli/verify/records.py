@@ -56,7 +56,7 @@ class Step:
         clipped_norms: The results of ``clip_grad_norm_``.
         batches: The batches that the script has taken with autograd enabled.
         samples: A checksum of each of their samples, by its dataset's length and its key.
-        inputs_checksum: That of the models' inputs and the losses.
+        inputs: The checksums of the models' inputs and of the losses.
         draws: The random numbers that the worker has not replaced.
         has_16_bits: Whether a model has parameters of 16 bits.
     """
@@ -69,7 +69,7 @@ class Step:
     clipped_norms: list[float] = field(default_factory=list)
     batches: list[Batch] = field(default_factory=list)
     samples: dict[tuple[int | None, str], int] = field(default_factory=dict)
-    inputs_checksum: int = 0
+    inputs: set[int] = field(default_factory=set)
     draws: set[Draw] = field(default_factory=set)
     has_16_bits: bool = False
 

@@ -9,6 +9,7 @@ import sys
 import tempfile
 
 import pytest
+from hora._internal import torch_releases
 from hora.cli import main
 from hora.cli.verify import jobs
 from support.cli import conversions
@@ -17,13 +18,12 @@ from support.jobs import launched
 from support.jobs.fork_server import forked_python
 from support.jobs.waiting import wait_until
 
-pytest.importorskip("torch")
+torch = pytest.importorskip("torch")
 
 pytestmark = [
     pytest.mark.full,
     pytest.mark.cpu_bound,
     pytest.mark.torch_version,
-    pytest.mark.torch_api,
     pytest.mark.timeout(600),
 ]
 WITH_ORIGINAL = "--original", "train_single.py", "train.py"
@@ -34,7 +34,8 @@ BACKWARD = "         loss.backward()\n"
 @pytest.fixture
 def verify(tmp_path, monkeypatch, capsys):
     """A function that runs the command on a diff, and returns its exit status and output."""
-    monkeypatch.setattr(jobs, "_HORARUN", (forked_python(), *launched.HORARUN[1:]))
+    if torch_releases.release_of(torch.__version__) >= torch_releases.OLDEST:  # as the server needs
+        monkeypatch.setattr(jobs, "_HORARUN", (forked_python(), *launched.HORARUN[1:]))
     monkeypatch.chdir(tmp_path)
     temporary = tmp_path / "tmp"
     temporary.mkdir()
@@ -62,6 +63,7 @@ def before_backward(line):
 
 
 @pytest.mark.extended
+@pytest.mark.torch_api
 def test_application_agrees_and_keeps_its_checkpoints(verify, tmp_path):
     (tmp_path / "sibling.py").write_text("HIDDEN = 9\n")
     for name in ("best.pt", "last.pt"):
@@ -98,6 +100,7 @@ CORRECT = {
 }
 
 
+@pytest.mark.torch_api
 @pytest.mark.parametrize("name", CORRECT)
 def test_correct_conversion_agrees(verify, tmp_path, name):
     diff, steps = CORRECT[name]
@@ -156,7 +159,7 @@ MISTAKES = {
         "Only the short batch differs, which has 7 samples instead of 15",
     ),
     "no wrap_loader": (
-        edited(CLASSIFIER, GATHER, "", "+loader = hvd.wrap_loader(loader, optimizer)\n", ""),
+        edited(conversions.GAN, "+loader = hvd.wrap_loader(loader, first, second)\n", ""),
         "all trained on the same samples",
     ),
     "generator not wrapped": (

@@ -131,7 +131,7 @@ LANGUAGE_MODEL = f"""{_START}\
 GAN = f"""{_START}\
  loader = DataLoader(torch.randn(40, 8), 16, shuffle=True)
  width = next(iter(loader)).shape[1]
- generator = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, width))
+ generator = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, width))
  critic = nn.Sequential(nn.utils.spectral_norm(nn.Linear(width, 8)), nn.Tanh(), nn.Linear(8, 1))
  first, second = (torch.optim.Adam(each.parameters()) for each in (critic, generator))
 +first = hvd.wrap_optimizer(first, critic)
@@ -146,6 +146,8 @@ GAN = f"""{_START}\
      second.zero_grad()
      F.softplus(-critic(fake)).mean().backward()
      second.step()
++    if hvd.is_primary():
++        print(generator(torch.zeros(5, 4)))
 """
 
 CONTRASTIVE_LBFGS = f"""{_START}\

@@ -124,6 +124,14 @@ def test_wrong_small_gradient_is_reported_with_its_step_and_parameter():
     assert "5.0%  bias" in text and "weight" not in text.partition("Likely")[0]
 
 
+def test_factor_must_fit_each_parameter():
+    def change(step, *_):
+        step = replace(step, **scaled(step, 0.98))
+        return with_bias(step, step.gradients[1].sketch * 1.07)
+
+    assert "not a plain mean" in verdict_of(run(3, change))[1]
+
+
 def test_gradient_that_is_only_a_rounding_error_may_differ():
     def noise(seed):
         return lambda step, *_: with_bias(step, tensor("", seed, 1e-8).sketch)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import torch
 from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 
 _16_BITS = torch.float16, torch.bfloat16
@@ -28,7 +29,8 @@ class Models:
     def tensors(self) -> dict[torch.Tensor, str]:
         """Returns each parameter and buffer with its name, which is equal on all ranks.
 
-        If there are several models, a name starts with the class of its model.
+        If there are several models, a name starts with the class of its model. The result omits the
+        running statistics of normalization layers, which a pass on one rank alone may change.
         """
         models = [(model, own) for model in self._roots() if (own := list(_named_tensors(model)))]
         names: dict[torch.Tensor, str] = {}
@@ -69,6 +71,8 @@ def _children(module: nn.Module) -> Iterator[nn.Module]:
 def _named_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     # A model may override these methods, for example to hide its frozen parameters.
     parameters, buffers = nn.Module.named_parameters(model), nn.Module.named_buffers(model)
+    layers = (each for _, each in nn.Module.named_modules(model) if isinstance(each, _NormBase))
+    statistics = {buffer for layer in layers for buffer in layer.buffers(recurse=False)}
     for name, tensor in itertools.chain(parameters, buffers):
-        if not is_lazy(tensor) and not tensor.is_meta:
+        if not (is_lazy(tensor) or tensor.is_meta or tensor in statistics):
             yield name, tensor

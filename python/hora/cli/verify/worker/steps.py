@@ -71,7 +71,7 @@ class _Recorder:
     ) -> Any:
         session = self._session
         if not (session.forward_depth or session.is_suspended) and torch.is_grad_enabled():
-            session.step.inputs_checksum = checksum((args, kwargs), session.step.inputs_checksum)
+            session.step.inputs.add(checksum((args, kwargs)))
         session.forward_depth += 1
         try:
             return original(module, *args, **kwargs)
@@ -83,7 +83,7 @@ class _Recorder:
     ) -> None:
         session = self._session
         session.is_training = True
-        session.step.inputs_checksum = checksum(tensors, session.step.inputs_checksum)
+        session.step.inputs.add(checksum(tensors))
         if not self._has_optimizer and not self._saved:
             self._save(each for each in session.models.tensors() if each.requires_grad)
         self._passes += 1
