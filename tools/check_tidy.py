@@ -62,6 +62,7 @@ INSPECTING_FILES = {
     "torch/optimizer/reducer/usage_errors.py": "unit/distributed/test_callers.py",
     # These depend on Python or on the script, and match no name in PyTorch's frames.
     "_internal/script_warnings.py": "unit/package/test_script_warnings.py",
+    "cli/verify/worker/seeds.py": "integration/cli/test_verify.py",
     "core/exit_hooks.py": "integration/distributed/test_distributed.py",
     "elastic/retry_loop.py": "integration/elastic/test_elastic_stages.py",
     "elastic/stages/signature.py": "unit/elastic/test_stage_records.py",

@@ -204,9 +204,9 @@ def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
         skipped = f"{len(steps) - len(equal)} of {len(steps)} steps"
         paragraphs.append(f"Not compared: {skipped}, with zero or non-finite gradients.")
     gradients = [each for step in steps for each in step.gradients if each.sketch is not None]
-    checked = {each.name for index in equal for each in steps[index].gradients if norm(each)}
+    checked = {name for index in equal for name in distances.significant_names(steps[index])}
     if names := list(dict.fromkeys(each.name for each in gradients if each.name not in checked)):
-        paragraphs.append(f"Not compared, because their gradients were zero: {listed(names)}.")
+        paragraphs.append(f"Too small to compare: the gradients of {listed(names)}.")
     return Verdict(Status.AGREE, paragraphs + _warnings(converted))
 
 

@@ -51,6 +51,12 @@ def is_evidence(step: Step) -> bool:
     return 0 < norm(*step.gradients) < math.inf
 
 
+def significant_names(step: Step) -> list[str]:
+    """Returns the parameters whose gradients are large enough to show a mistake."""
+    limit = norm(*step.gradients) * _SMALLEST_SHARE / 10
+    return [each.name for each in step.gradients if norm(each) > limit]
+
+
 def tolerance_of(step: Step) -> float:
     """Returns the largest relative distance that rounding explains."""
     return _TOLERANCE_16_BITS if step.has_16_bits else _TOLERANCE

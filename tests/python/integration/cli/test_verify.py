@@ -75,11 +75,14 @@ def test_application_agrees_and_keeps_its_checkpoints(verify, tmp_path):
     assert [(tmp_path / name).read_text() for name in ("best.pt", "last.pt")] == ["old", "old"]
 
 
+ON_OLDEST = "language model", "GAN", "contrastive loss with LBFGS"
 CORRECT = {
     "language model": (conversions.LANGUAGE_MODEL, 6),
     "GAN": (conversions.GAN, 6),
     "contrastive loss with LBFGS": (conversions.CONTRASTIVE_LBFGS, 3),
     "manual loop": (conversions.MANUAL_LOOP, 10),
+    "original with Accelerate": (conversions.ACCELERATE, 6),
+    "endless stream": (conversions.STREAM, 10),
     "sharded update": (
         edited(CLASSIFIER, "optimizer, model)", "optimizer, model, algorithm=hvd.ShardedUpdate())"),
         6,
@@ -100,8 +103,10 @@ CORRECT = {
 }
 
 
-@pytest.mark.torch_api
-@pytest.mark.parametrize("name", CORRECT)
+@pytest.mark.parametrize(
+    "name",  # without the fork server, a case takes four imports of PyTorch
+    [pytest.param(each, marks=[pytest.mark.torch_api] * (each in ON_OLDEST)) for each in CORRECT],
+)
 def test_correct_conversion_agrees(verify, tmp_path, name):
     diff, steps = CORRECT[name]
     status, output = verify(diff)
@@ -129,6 +134,18 @@ def test_run_ends_before_a_save_but_writes_other_files(verify, tmp_path, line):
     assert (tmp_path / "model.pt").read_text() == "old content"
     assert (tmp_path / "image.png").read_text() == "new"
     assert not (tmp_path / "new.pt").exists()
+
+
+def test_cache_that_is_saved_before_the_first_step_stays_valid(verify, tmp_path):
+    cache = (
+        " import os, tempfile\n"
+        "-torch.save(data.tensors, name := tempfile.mkstemp(dir='.')[1])\n"
+        "-os.replace(name, 'cache.pt')\n"
+        " data.tensors = torch.load('cache.pt')\n"
+    )
+    status, output = verify(edited(CLASSIFIER, " model = ", f"{cache} model = "))
+    assert status == 0, output
+    assert torch.load(tmp_path / "cache.pt")[0].shape == (42, 8)
 
 
 def test_output_without_an_original_names_its_limit(verify):

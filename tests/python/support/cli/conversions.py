@@ -184,6 +184,42 @@ MANUAL_LOOP = f"""{_START}\
 +    optimizer.step()
 """
 
+# Accelerate's loader reads one batch ahead, and its optimizer wraps that of the script.
+ACCELERATE = f"""{_START}\
+-import accelerate
+-accelerator = accelerate.Accelerator(mixed_precision="bf16", cpu=True)
+ model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 8))
+ optimizer = torch.optim.AdamW(model.parameters())
+ loader = DataLoader(torch.randn(40, 8), 16, shuffle=True)
+-model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
++optimizer = hvd.wrap_optimizer(optimizer, model)
++loader = hvd.wrap_loader(loader, optimizer)
+ for epoch in range(2):
+     for batch in loader:
+         noise = torch.randn(batch.shape)
+         loss = F.mse_loss(model(batch + noise), noise)
+-        accelerator.backward(loss)
++        loss.backward()
+         optimizer.step()
+         optimizer.zero_grad()
+"""
+
+STREAM = f"""{_START}\
+ class Stream(torch.utils.data.IterableDataset):
+     def __iter__(self):
+         while True:
+             yield torch.randn(8)
+ model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 8))
+ optimizer = torch.optim.SGD(model.parameters(), 0.1)
++optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+ for batch in DataLoader(Stream(), 10):
++    batch = batch.tensor_split(hvd.size())[hvd.rank()]
++    optimizer.set_weight(len(batch))
+     optimizer.zero_grad()
+     F.mse_loss(model(batch + torch.randn(batch.shape)), batch).backward()
+     optimizer.step()
+"""
+
 
 def write(folder: Path, diff: str) -> None:
     """Writes the original as train_single.py, and the conversion as train.py."""

@@ -136,7 +136,8 @@ def test_gradient_that_is_only_a_rounding_error_may_differ():
     def noise(seed):
         return lambda step, *_: with_bias(step, tensor("", seed, 1e-8).sketch)
 
-    assert verdict_of(run(3, noise(1)), run(1, noise(2)))[0] is Status.AGREE
+    status, text = verdict_of(run(3, noise(1)), run(1, noise(2)))
+    assert status is Status.AGREE and "Too small to compare: the gradients of bias." in text
 
 
 @pytest.mark.parametrize("factor", [0, numpy.nan, numpy.inf])

@@ -96,7 +96,8 @@ class _Loading:
 
     def _load(self, dataset: Any, keys: list[Any]) -> Any:
         load_several = getattr(dataset, "__getitems__", None)
-        samples, recorded, length = [], self.session.step.samples, dataset_length(dataset)
+        recorded, length = self.session.step.samples, dataset_length(dataset)
+        samples: list[Any] = []
         for key in keys:
             text = ascii(key.tolist() if isinstance(key, torch.Tensor | numpy.generic) else key)
             self.generators.seed("sample", text)

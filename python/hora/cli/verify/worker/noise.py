@@ -44,11 +44,11 @@ def install(session: Session) -> None:
     )
 
 
-class FixedNoise(TorchDispatchMode):
+class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """The mode that replaces the results of PyTorch's random operations."""
 
     def __init__(self, session: Session) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self._session = session
         self._place = 0, 0  # the numbers of steps and of batches
         self._draws = 0  # at that place
@@ -185,7 +185,8 @@ def _permutation(result: torch.Tensor, _arguments: Arguments, _quantile: Quantil
 
 def _bernoulli(result: torch.Tensor, arguments: Arguments, _quantile: Quantile) -> None:
     is_in_place = result is arguments["self"]
-    _assign(result, arguments.get("p", 0.5 if is_in_place else arguments["self"]) > 0)
+    probability: Any = arguments.get("p", 0.5 if is_in_place else arguments["self"])
+    _assign(result, probability > 0)
 
 
 def _dropout(result: Sequence[torch.Tensor], arguments: Arguments, _quantile: Quantile) -> None:

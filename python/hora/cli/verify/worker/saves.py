@@ -31,8 +31,8 @@ def install(session: Session) -> None:
     for owner in (torch, torch.serialization):
         patch(owner, "save")(saves.save)
         patch(owner, "load")(saves.load)
-    for owner in (builtins, io, Path):
-        patch(owner, "open")(saves.open)
+    for opener in (builtins, io, Path):
+        patch(opener, "open")(saves.open)
     patch(primary, "save_atomically")(saves.save_atomically)
     with suppress(ImportError):  # Hugging Face's libraries save with it
         patch(importlib.import_module("safetensors.torch"), "save_file")(saves.save_safetensors)
@@ -122,22 +122,21 @@ class _Saves:
     def _target(self, file: Any) -> Any:
         """Returns where to save instead, or None for nowhere. May end the process."""
         session, raw = self._session, getattr(file, "raw", None)
-        is_path = isinstance(file, str | os.PathLike)
-        is_untouched = isinstance(raw, _UntruncatedFile) and raw.must_truncate
+        opened = raw if isinstance(raw, _UntruncatedFile) and raw.must_truncate else None
+        if opened is not None:
+            opened.must_truncate = False
         if session.steps or session.has_ended:
-            if isinstance(raw, _UntruncatedFile) and is_untouched:
-                raw.must_truncate = False
-                if raw.is_new:
-                    Path(raw.name).unlink(missing_ok=True)
+            if opened is not None and opened.is_new:
+                Path(opened.name).unlink(missing_ok=True)
             if not session.has_ended:
                 session.end(Reason.SAVE)
             return None
-        if isinstance(raw, _UntruncatedFile) and is_untouched and not raw.is_new:
-            raw.must_truncate, file = False, raw.name
-        elif not (is_path and os.path.isfile(file)):
-            return file
-        self._copies.mkdir(exist_ok=True)
-        return self._copy_of(file)
+        path = file if opened is None else opened.name
+        # An empty file is no checkpoint. It may be a temporary file that the script then renames.
+        if isinstance(path, str | os.PathLike) and os.path.isfile(path) and os.path.getsize(path):
+            self._copies.mkdir(exist_ok=True)
+            return self._copy_of(path)
+        return file
 
     def _source(self, file: Any) -> Any:
         """Returns the file from which to read instead."""

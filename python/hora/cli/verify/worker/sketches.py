@@ -26,7 +26,7 @@ def sketch(tensor: torch.Tensor) -> Sketch:
     """
     values = _flattened(tensor)
     result = numpy.zeros(_WIDTH)
-    for number, chunk in enumerate(values.split(_WIDTH * _ROWS)):
+    for number, chunk in enumerate(torch.split(values, _WIDTH * _ROWS)):
         rows = numpy.zeros((-(-len(chunk) // _WIDTH), _WIDTH))
         rows.reshape(-1)[: len(chunk)] = chunk.to("cpu", torch.float64).numpy()
         with numpy.errstate(all="ignore"):

@@ -107,7 +107,7 @@ class _Recorder:
         self, original: Callable[..., None], module: nn.Module, *args: Any, **kwargs: Any
     ) -> None:
         if self._saved and not self._has_optimizer:
-            parameters = [each for each in module.parameters() if not is_lazy(each)]
+            parameters: list[torch.Tensor] = [x for x in module.parameters() if not is_lazy(x)]
             self._record_start("manual", parameters)
             self._record_gradients(parameters)
             self._finish(parameters)
