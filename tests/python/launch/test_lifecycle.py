@@ -94,6 +94,7 @@ raise ValueError("the peer is gone")
         ("SIGKILL", "memory", ["--max-restarts=1"]),
     ],
 )
+@pytest.mark.allow_stderr("ValueError: the peer is gone")
 def test_hint_about_a_signal_follows_the_tracebacks(launch, fifo_folder, name, hint, flags):
     _, _, err = launch(
         "-np", "2", "--grace-period", "2", *flags, *python(LATE_ERROR), name, cwd=fifo_folder

@@ -219,6 +219,7 @@ def test_failed_horovod_import_suggests_the_flag(launch):
     assert "--horovod" not in err
 
 
+@pytest.mark.allow_stderr("^ValueError")
 def test_the_same_traceback_of_all_ranks_is_shown_once(launch, tmp_path):
     (tmp_path / "fail.py").write_text(
         "import os, sys, traceback\n"
@@ -313,6 +314,7 @@ def test_many_interrupted_places_are_summarized():
     ]
 
 
+@pytest.mark.allow_stderr("^Traceback")
 def test_a_traceback_that_is_cut_short_is_shown(launch):
     cut = "printf 'Traceback (most recent call last):\\n  File' >&2"
     _, _, err = launch("-np", "1", "sh", "-c", cut)

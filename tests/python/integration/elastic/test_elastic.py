@@ -15,7 +15,7 @@ from support.jobs.bare import BARE
 from support.jobs.fork_server import forked_python
 from support.recovery import checksum_job
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.allow_stderr(*checksum_job.EXPECTED_STDERR)]
 
 DEADLINE_S = 300
 

@@ -9,7 +9,7 @@ import pytest
 from support.network.hosts import DROP_PACKETS_TO, Hosts
 from support.recovery import checksum_job
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.allow_stderr(*checksum_job.EXPECTED_STDERR)]
 
 DEADLINE_S = 60
 Run = Callable[..., tuple[int, str, str]]
@@ -83,6 +83,7 @@ def with_management_network(tmp_path: Path) -> Iterator[Callable[..., tuple[str,
         yield run
 
 
+@pytest.mark.allow_stderr("no network interface matches 'eth1'")
 def test_job_and_its_store_leave_the_launchers_host_if_it_loses_the_data_network(
     with_management_network,
 ):

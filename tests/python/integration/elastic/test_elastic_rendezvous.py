@@ -12,7 +12,7 @@ from support.jobs import launched
 from support.jobs.bare import BARE
 from support.recovery import checksum_job
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.allow_stderr(*checksum_job.EXPECTED_STDERR)]
 
 DEADLINE_S = 100
 ELASTIC = ("--no-prefix", "--min-np", "1")

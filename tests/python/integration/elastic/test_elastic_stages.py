@@ -108,6 +108,7 @@ hvd.elastic.run(lambda state: report(seen))(state)
     check(tmp_path, run(tmp_path, text, "1.return"), [0, 5])
 
 
+@pytest.mark.allow_stderr("with the result of rank", "without the rank-local state")
 def test_process_without_a_log_copies_the_stages_of_a_peer(tmp_path):
     text = """
 @hvd.elastic.run
@@ -151,6 +152,7 @@ open(started, "w").close()
     assert "rank 1 skips call 1, steps(3), which has finished, with the result of" in job.output
 
 
+@pytest.mark.allow_stderr("skips call .* with the result of rank")
 def test_restart_from_disk_skips_the_finished_stage_on_any_number_of_ranks(tmp_path):
     arguments = [str(tmp_path / "checkpoints")]
     # Rank 0 waits for the checkpoint of a commit when its call ends with the error of its peer.
@@ -168,6 +170,7 @@ def test_stage_beyond_the_memory_limit_warns_and_training_stays_exact(tmp_path):
     assert re.search("skips call 1, .* without its final state.*HORA_STAGE_MEMORY", job.output)
 
 
+@pytest.mark.allow_stderr("rank 0 continues in call 3")
 def test_loop_that_the_state_controls_may_run_collectives_between_calls(tmp_path):
     text = """
 one_step = hvd.elastic.run(lambda state: steps(state, state.step + 1))
@@ -248,6 +251,7 @@ print([(count(state, fold), state.total) for fold, state in states.items()])
 """
 
 
+@pytest.mark.allow_stderr("skips call .* with the result of rank")
 def test_stages_survive_the_loss_of_a_rank_and_of_a_host(two, tmp_path):
     script = tmp_path / "discover"
     script.write_text("#!/bin/sh\necho h1:1; echo h2:1\n")

@@ -60,6 +60,7 @@ def test_shards_give_same_result_for_any_group_size(tmp_path):
     assert found == ["[4, 3, 2] 4 differing: []"] * 4
 
 
+@pytest.mark.allow_stderr("DivergenceWarning")
 def test_uneven_epochs_and_process_sets_are_unaffected_by_kills(tmp_path):
     """Kills rank 0 before the first sync, then while rank 1 has joined, then both ranks."""
     killed = ("0.start", "0.0.3", "0.2.1", "1.2.1")

@@ -24,6 +24,7 @@ TIMEOUT_S = 90  # below the timeout of pytest, which would discard the output of
 
 @pytest.mark.cpu_bound
 @pytest.mark.parametrize("state", ["object", "late set", "join", "torch"])
+@pytest.mark.allow_stderr("the ranks train different models")
 def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, state):
     options = ["-np=2", "--min-np=1", "--spares=0", "--no-prefix"]
     job = launched.run_forked(options, [str(WARM_UP), str(tmp_path), state])
@@ -34,6 +35,7 @@ def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, state):
 @pytest.mark.parametrize(
     ("case", "size"), [("download", 3), ("late warm-up", 3), ("no replacement", 2)]
 )
+@pytest.mark.allow_stderr("without the rank-local state")
 def test_reset_callbacks_run_first_only_if_a_new_rank_waits_for_them(tmp_path, case, size):
     options = ["-np=3", f"--min-np={size}", "--spares=0", "--reset-limit=1"]
     job = launched.run_forked(options, [str(OTHER_SETUP), str(tmp_path), case])

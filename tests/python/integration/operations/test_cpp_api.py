@@ -82,6 +82,7 @@ def test_a_program_without_launcher_is_one_rank(program):
 
 
 @pytest.mark.parametrize("scenario", [*SCENARIOS, *ERROR_SCENARIOS, "forks", "rejoins"])
+@pytest.mark.allow_stderr("an exception has destroyed the Work")
 def test_horarun(program, scenario):
     check_passed(run_job("-np", "3", program, scenario), 3)
 
@@ -94,6 +95,7 @@ def test_a_program_with_another_abi_does_not_link(setting, tmp_path, capfd):
     assert re.search(rf"undefined (reference|symbol).*{tag}", capfd.readouterr().err)
 
 
+@pytest.mark.allow_stderr("an exception has destroyed the Work")
 def test_horarun_on_two_hosts(program, two):
     argv = two.horarun("-H", "h1:2,h2:1", program, *SCENARIOS, *ERROR_SCENARIOS, "rejoins")
     code, out, err = two.run("h1", argv, DEADLINE_S)

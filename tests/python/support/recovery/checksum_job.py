@@ -28,6 +28,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # this file also runs as a s
 from support.jobs import bare as hvd
 
 MIN_SAMPLES = 60
+# What the faults cause on stderr. State has its own sync, so a survivor replaces a lost rank 0.
+EXPECTED_STDERR = ("RuntimeError: planned", r"ranks again, but rank \d+ is now rank")
 
 
 def program(folder: Path, final_size: int, faults: Mapping[str, str]) -> list[str]:
