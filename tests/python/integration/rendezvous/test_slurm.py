@@ -136,7 +136,7 @@ def test_the_batch_script_of_the_examples(slurm, tmp_path, rank_env):
     output = tmp_path / "output"
     root = Path(__file__).parents[4]
     rank_env |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    argv = ("sbatch", "--parsable", "--overcommit", f"--chdir={root}", f"--output={output}")
+    argv = ("sbatch", "--parsable", f"--chdir={root}", f"--output={output}")
     code, out, err = slurm.run(*argv, "examples/slurm.sbatch", "--epochs", "1", env=rank_env)
     assert code == 0, out + err
     state = slurm.wait_for_job(out.strip(), limit_s=300)
@@ -237,6 +237,7 @@ _CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
     ids=["a rank", "a node is taken back", "a node is lost"],
 )
 @pytest.mark.allow_stderr("rank 1 is now rank 0")  # the job's state has its own sync()
+@pytest.mark.allow_stderr(*checksum_job.EXPECTED_STDERR)
 def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
     launcher = (*HORARUN, "--slurm", "--min-np", "2", "--no-prefix")
     argv = checksum_job.program(tmp_path, len(slots), {"0 5": fault})
