@@ -236,7 +236,6 @@ _CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
     [("kill", [0, 1, 2, 3]), (_CANCEL.format("TERM"), [2, 3]), (_CANCEL.format("KILL"), [2, 3])],
     ids=["a rank", "a node is taken back", "a node is lost"],
 )
-@pytest.mark.allow_stderr("rank 1 is now rank 0")  # the job's state has its own sync()
 @pytest.mark.allow_stderr(*checksum_job.EXPECTED_STDERR)
 def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
     launcher = (*HORARUN, "--slurm", "--min-np", "2", "--no-prefix")
