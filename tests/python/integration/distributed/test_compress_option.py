@@ -72,6 +72,7 @@ def test_codec_applies_where_the_program_has_chosen_nothing():
 CASES = str(Path(__file__).with_name("compress_cases_program.py"))
 
 
+@pytest.mark.allow_stderr("called without optimizer.skip_synchronize")
 def test_programs_that_leave_the_usual_order():
     out, err = run_on_two_hosts(CASES)
     assert out.count("passed") == 2 * Path(CASES).read_text().count("@case")

@@ -212,10 +212,12 @@ def mixed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         yield hosts
 
 
+@pytest.mark.allow_stderr("cannot reach rank .* and uses")
 def test_host_without_ipv6_joins_hosts_that_prefer_it(mixed, tmp_path):
     run_nodes(mixed, tmp_path, dict.fromkeys(mixed.names, ("--master-addr", "master")))
 
 
+@pytest.mark.allow_stderr("cannot reach rank .* and uses")
 def test_hosts_use_another_network_if_the_first_drops_packets(mixed):
     options = ("-H", "h1,h3,h2", "--no-prefix", "--min-np", "3", "-x", "CHECK_MASTER=1")
     code, out, err = mixed.run("h1", mixed.horarun(*options, sys.executable, "-c", _SUM))

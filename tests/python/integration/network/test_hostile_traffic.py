@@ -153,6 +153,7 @@ except ConnectionRefusedError:
 
 
 @pytest.mark.parametrize("options", [(), ("-x", "HORA_DATA_PLANE=auth")], ids=["tls", "auth"])
+@pytest.mark.allow_stderr("rejected a connection")
 def test_unauthenticated_traffic_does_not_affect_the_job(
     three, start, tmp_path, record_property, options
 ):
@@ -198,6 +199,7 @@ def test_unauthenticated_traffic_does_not_affect_the_job(
     assert len(output) < 100_000  # rejected connections do not flood the log
 
 
+@pytest.mark.allow_stderr("rejected a connection")
 def test_only_the_chosen_interface_answers(three, start):
     job = start(1, "--network-interfaces", "eth0")
     job.wait_for_steps(5)

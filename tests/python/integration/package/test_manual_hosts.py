@@ -70,6 +70,7 @@ def test_commands(run_page, page):
 
 
 @pytest.mark.parametrize("page", OVER_MPI)
+@pytest.mark.allow_stderr("neither authenticates nor encrypts")
 def test_mpi_commands(run_page, page):
     if not shutil.which("mpirun.openmpi"):
         pytest.skip("mpirun.openmpi missing (apt-get install openmpi-bin)")

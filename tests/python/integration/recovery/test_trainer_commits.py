@@ -14,7 +14,11 @@ from support.jobs.fork_server import forked_python
 from support.launchers.fake_ssh import FakeSsh
 
 PROGRAM = str(Path(__file__).parents[2] / "support/recovery/stage_training.py")
-pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.cpu_bound,
+    pytest.mark.allow_stderr("PeerFailedError"),
+]
 
 
 def run_job(python: str, *argv: str, **environ: str) -> tuple[list[tuple[int, int, int]], str]:

@@ -241,6 +241,7 @@ def test_launcher_runs_program(name, program, hosts, folder, request):
 
 
 @pytest.mark.parametrize("family", ["openmpi", "mpich"])
+@pytest.mark.allow_stderr("neither authenticates nor encrypts")
 def test_program_can_initialize_mpi_after_hora_exec(family, hosts, folder, cpp_program):
     need_plugin(family)
     commands = horarun_mpi(Cell(hosts, folder, "cpp", [cpp_program]), family, "--backend=flat-mpi")

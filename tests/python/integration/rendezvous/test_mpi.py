@@ -164,6 +164,7 @@ def test_the_mpi_of_a_wheel_is_found_and_used(wheel, tmp_path, rank_env):
     assert str(tmp_path / "env" / "lib" / library) in done.stdout
 
 
+@pytest.mark.allow_stderr("neither authenticates nor encrypts")
 def test_ranks_of_mpirun_train(family, four, tmp_path, rank_env):
     """Trains with MPI between hosts only, then with MPI for all traffic."""
     pytest.importorskip("sklearn")

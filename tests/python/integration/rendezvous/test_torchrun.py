@@ -61,6 +61,7 @@ os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}\\n".encode())  # Atomic.
 """
 
 
+@pytest.mark.allow_stderr("LOCAL_RANK='soon'")
 def test_second_elastic_launch_is_independent_of_the_first():
     """The second job must not see the first job's init error."""
     argv = [sys.executable, "-c", _TWICE, _OF_TWO]

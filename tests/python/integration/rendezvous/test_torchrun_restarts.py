@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from support.jobs.bare import BARE
+from support.jobs.stderr_check import ANY_TRACEBACK
 from support.launchers.torchruns import DEADLINE_S, TORCHRUN, run_on
 
 pytestmark = pytest.mark.extended
@@ -128,6 +129,7 @@ os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}\\n".encode())
 """
 
 
+@pytest.mark.allow_stderr(ANY_TRACEBACK)
 def test_init_error_does_not_affect_the_restart(two, tmp_path):
     """The error of the first attempt stays in the store that torchrun keeps."""
     argv = (
