@@ -281,8 +281,8 @@ def _short_batch(difference: Difference) -> Cause | None:
         return None
     return Cause(
         f"Only the short batch differs, which has {smallest[difference.index]} samples instead of "
-        f"{largest}. Its parts may lack their rank weights, or the script may decide by the size "
-        "of its part",
+        f"{largest}. hora verify moves it from the end of an epoch to the second place. Its parts "
+        "may lack their rank weights, or the script may decide by the size of its part",
         f"{_PASS_OPTIMIZERS}. Count samples with loader.sum(len(labels)). {_WHOLE_LOSS}",
     )
 

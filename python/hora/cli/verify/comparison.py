@@ -190,8 +190,9 @@ def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
     )
     tolerance = distances.tolerance_of(reference.steps[equal[0]])
     paragraphs = [
-        f"PASSED: The gradients agree in {len(equal)} step{'s' * (len(equal) != 1)}. They differ "
-        f"by at most {largest:.1e} of their norm, and the tolerance is {tolerance:.0e}."
+        f"PASSED: The gradients agree in {len(equal)} step{'s' * (len(equal) != 1)}.\n"
+        f"They differ by at most {max(largest, 1e-6):.4%} of their norm; the tolerance is "
+        f"{100 * tolerance:g}%."
     ]
     steps = converted.steps[: len(reference.steps)]
     shorter = min(reference, converted, key=lambda run: len(run.steps))

@@ -205,6 +205,7 @@ NOT_COMPARABLE = {
         before_backward("+assert (epoch, hvd.rank()) != (1, 2), 'planned'"),
         "failed on rank 2 after step 3",
     ),
+    "loss without a gradient": (edited(CLASSIFIER, ", with_grad=True", ""), "Pass with_grad=True"),
     "killed rank": (before_backward("-__import__('os').abort()"), "ended unexpectedly"),
     "zero gradients": (before_backward("-loss = loss * 0"), "only zero or non-finite"),
     "no step": (

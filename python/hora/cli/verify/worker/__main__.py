@@ -41,7 +41,7 @@ def main(folder: Path, task: Task) -> None:
             print(f"SystemExit: {stop.code}", file=sys.stderr)
             session.end(Reason.FAILURE)
     except BaseException as error:
-        session.end(Reason.FAILURE, _format(error))
+        session.end(Reason.FAILURE, _format(error) + session.hint)
     session.end(Reason.EXIT)
 
 

@@ -32,6 +32,7 @@ class Session:
         forward_depth: The number of modules whose forward pass is running.
         is_suspended: The running code is a sampler, a dataset or a patch, and no part of a step.
         has_ended: The process is running its exit handlers.
+        hint: The likely cause if the script raises now.
     """
 
     def __init__(self, folder: Path, task: Task, rank: int) -> None:
@@ -47,6 +48,7 @@ class Session:
         self.forward_depth = 0
         self.is_suspended = False
         self.has_ended = False
+        self.hint = ""
         self._pid = os.getpid()
 
     @contextmanager

@@ -22,6 +22,10 @@ from hora.cli.verify.worker.sketches import checksum, sketch
 # The numbers of backward passes without a step after which the run ends.
 _MAX_PASSES = 2000
 _MAX_PASSES_WITHOUT_OPTIMIZER = 100
+_CONSTANT_LOSS = (
+    "\n\nThe loss has no gradient. Pass with_grad=True to each loader.gather, loader.sum or "
+    "loader.mean whose result enters the loss."
+)
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -94,6 +98,8 @@ class _Recorder:
                 "step() of a torch.optim.Optimizer, or else a model.zero_grad() after each update. "
                 "A GradScaler skips the steps whose gradients are not finite.",
             )
+        is_constant = isinstance(tensors, torch.Tensor) and not tensors.requires_grad
+        session.hint = _CONSTANT_LOSS if is_constant and session.task.is_distributed else ""
         original(tensors, *args, **kwargs)
 
     def clip(
