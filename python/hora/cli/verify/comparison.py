@@ -208,7 +208,23 @@ def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
     checked = {name for index in equal for name in distances.significant_names(steps[index])}
     if names := list(dict.fromkeys(each.name for each in gradients if each.name not in checked)):
         paragraphs.append(f"Too small to compare: the gradients of {listed(names)}.")
+    paragraphs += _other_learning_rate(reference, converted)
     return Verdict(Status.AGREE, paragraphs + _warnings(converted))
+
+
+def _other_learning_rate(reference: Run, converted: Run) -> list[str]:
+    """Returns a note on the first one. It is no failure, because a user may scale it on purpose."""
+    for number, (first, second) in enumerate(
+        zip(reference.steps, converted.steps, strict=False), 1
+    ):
+        for expected, actual in zip(first.learning_rates, second.learning_rates, strict=False):
+            if not math.isclose(expected, actual, rel_tol=1e-6):
+                return [
+                    f"Warning: The learning rate of step {number} is {actual:g} instead of "
+                    f"{expected:g}, so the script trains differently. wrap_loader keeps the batch "
+                    "size, so keep the learning rate and its schedule too."
+                ]
+    return []
 
 
 def _differ(summary: str, cause: Cause, converted: Run) -> Verdict:

@@ -49,6 +49,7 @@ class Step:
 
     Attributes:
         optimizer: The name of the optimizer's class.
+        learning_rates: Those of its parameter groups.
         gradients: Those of the optimizer's parameters, in their order.
         initial: In an optimizer's first step, the values of those parameters.
         others: In the first step of the run, the values of all other parameters and buffers.
@@ -62,6 +63,7 @@ class Step:
     """
 
     optimizer: str = ""
+    learning_rates: list[float] = field(default_factory=list)
     gradients: list[Summary] = field(default_factory=list)
     initial: list[Summary] = field(default_factory=list)
     others: list[Summary] = field(default_factory=list)

@@ -148,8 +148,10 @@ def test_cache_that_is_saved_before_the_first_step_stays_valid(verify, tmp_path)
     assert torch.load(tmp_path / "cache.pt")[0].shape == (42, 8)
 
 
-def test_output_without_an_original_names_its_limit(verify):
-    status, output = verify(CLASSIFIER, "-np", "2", "--steps", "2", "train.py")
+def test_output_names_another_learning_rate_and_the_lack_of_an_original(verify):
+    diff = edited(CLASSIFIER, "lr=0.1", "lr=0.1 * hvd.size()")
+    status, output = verify(diff, "-np", "2", "--steps", "2", "train.py")
+    assert "The learning rate of step 1 is 0.2 instead of 0.1" in output, output
     assert status == 0 and "agree in 2 steps" in output and "pass --original" in output, output
 
 

@@ -126,6 +126,8 @@ class _Recorder:
         parameters = _parameters_of(optimizer)
         self._save(parameters)
         self._record_start(type(optimizer).__name__, parameters)
+        rates = (group.get("lr") for group in optimizer.param_groups)
+        self._session.step.learning_rates = [float(each) for each in rates if each is not None]
         closure = kwargs.get("closure", args[1] if args[1:] else None)
         # GradScaler lets a fused optimizer unscale the gradients.
         scale = getattr(optimizer, "grad_scale", None)
