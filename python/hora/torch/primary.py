@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import io
 import os
 import shutil
 import tempfile
@@ -116,6 +117,13 @@ def _load(f: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             shutil.copyfileobj(f, copy)
             copy.flush()
             return _load(copy.name, args, kwargs)
+    if isinstance(f, BroadcastFile):
+        buffered = io.BufferedReader(f)  # the legacy format reads each opcode of its pickle alone
+        try:
+            return _load(buffered, args, kwargs)
+        finally:
+            position = buffered.tell()
+            buffered.detach().seek(position)
     if isinstance(f, str | os.PathLike) and os.fsdecode(f).endswith(_SAFETENSORS):
         # safetensors does not use PyTorch's deserializers, and reads "cuda" as cuda:0.
         location = args[0] if args else kwargs.get("map_location")
