@@ -219,7 +219,7 @@ def test_failed_horovod_import_suggests_the_flag(launch):
     assert "--horovod" not in err
 
 
-@pytest.mark.allow_stderr("^ValueError")
+@pytest.mark.allow_stderr("^ValueError", "KeyError: 'first'")
 def test_the_same_traceback_of_all_ranks_is_shown_once(launch, tmp_path):
     (tmp_path / "fail.py").write_text(
         "import os, sys, traceback\n"

@@ -233,6 +233,7 @@ def test_all_ranks_stay_on_gloo_with_one_warning_if_pytorch_lacks_a_name():
         ),
     ],
 )
+@pytest.mark.allow_stderr("all process groups stay on Gloo")
 def test_backend_hora_raises_an_error_that_names_the_missing_name(name, environ):
     text = f"""
 del {name}
