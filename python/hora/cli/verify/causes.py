@@ -87,8 +87,8 @@ def likely_cause(difference: Difference) -> Cause:
         "The loss is not a plain mean over independent samples. It may have class weights, "
         "padding, terms with different divisors, or samples that interact, as in a contrastive "
         "loss",
-        f"{_PASS_OPTIMIZERS}, and check that padding does not change a sample's result. "
-        f"{_WHOLE_LOSS}",
+        f"{_WHOLE_LOSS}\nIf the script does so, check that padding does not change a sample's "
+        "result, and that hvd.wrap_loader has every optimizer.",
     )
 
 

@@ -207,7 +207,11 @@ def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
     gradients = [each for step in steps for each in step.gradients if each.sketch is not None]
     checked = {name for index in equal for name in distances.significant_names(steps[index])}
     if names := list(dict.fromkeys(each.name for each in gradients if each.name not in checked)):
-        paragraphs.append(f"Too small to compare: the gradients of {listed(names)}.")
+        count = len({each.name for each in gradients})
+        paragraphs.append(
+            f"Too small to compare: the gradients of {listed(names)}. That leaves "
+            f"{count - len(names)} of {count} parameters."
+        )
     paragraphs += _other_learning_rate(reference, converted)
     return Verdict(Status.AGREE, paragraphs + _warnings(converted))
 
