@@ -26,6 +26,7 @@ def start(*argv: str | Path) -> launched.Launch:
     return launched.start("--grace-period=0.2", *argv, timeout_s=DEADLINE_S, **pipes)
 
 
+@pytest.mark.allow_stderr("the ranks train different models")
 def test_timeouts_name_cycles_and_uneven_batches(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     script = Path(__file__).parents[2] / "support/diagnosis/hang_ranks.py"
