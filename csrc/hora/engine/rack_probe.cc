@@ -14,6 +14,13 @@ constexpr std::uint64_t kRackProbeContext = HashCombine(0, "racks");
 constexpr std::size_t kPartBytes = 256u << 10;
 constexpr int kParts = 4;
 
+// The transport would send regular data in fewer bytes, so that every path would seem fast.
+std::vector<std::byte> RandomPayload() {
+  std::vector<std::byte> payload(kPartBytes);
+  for (std::size_t i = 0; i < payload.size(); ++i) payload[i] = static_cast<std::byte>(MixBits(i));
+  return payload;
+}
+
 std::span<std::byte> BytesOf(NearHosts& hosts) {
   return std::as_writable_bytes(std::span(&hosts, 1));
 }
@@ -24,7 +31,7 @@ RackProbe::RackProbe(TcpTransport& transport, const HostLayout& layout, int host
     : transport_(transport),
       layout_(layout),
       host_(host),
-      payload_(kPartBytes, std::byte{1}),  // the transport would omit zeros
+      payload_(RandomPayload()),
       endpoint_(transport.Open(
           {.context = kRackProbeContext, .is_control = true, .is_passive = true, .wake = [this] {
              bell_.Wake();

@@ -50,7 +50,7 @@ class RackProbe {
   TcpTransport& transport_;
   const HostLayout& layout_;
   const int host_;
-  std::vector<std::byte> payload_;  // its content does not matter
+  std::vector<std::byte> payload_;  // the same random bytes on all hosts
   NearHosts request_;
   NearHosts reply_;
   std::uint64_t greeted_ = 0;                // a bit per host
