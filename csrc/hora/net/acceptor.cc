@@ -71,8 +71,8 @@ bool Acceptor::WatchListeners(int operation) {
   });
 }
 
-void Acceptor::SetJobSize(int members) {
-  max_pending_ = std::min(kExtraPending + static_cast<std::size_t>(members), kMaxPending);
+void Acceptor::ExpectConnections(std::size_t count) {
+  max_pending_ = std::min(kExtraPending + count, kMaxPending);
 }
 
 TimePoint Acceptor::PendingConnection::deadline() const {

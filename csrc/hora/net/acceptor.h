@@ -53,8 +53,9 @@ class Acceptor {
 
   // Sets the generation that is sent to connections accepted from now on.
   void set_generation(std::uint64_t generation) { generation_ = generation; }
-  // Derives the limit on pending connections from the job size. Until then, a default applies.
-  void SetJobSize(int members);
+  // Derives the limit on pending connections from the number that the job's members may open at the
+  // same time. Until then, a default applies.
+  void ExpectConnections(std::size_t count);
   // Returns a suffix for timeout errors that describes the rejected connections, or "" if none.
   std::string RejectionSummary() const;
   // Returns an error if, since the last call, a hello had a valid tag (see hello.h) but a different

@@ -18,6 +18,7 @@
 #include <mutex>
 #include <optional>
 #include <ranges>
+#include <set>
 
 #include "hora/base/format.h"
 #include "hora/base/wait.h"
@@ -698,6 +699,102 @@ TEST_P(TcpTransportTest, LongBurstOpensStripesWithinTheBudget) {
   EXPECT_EQ(CountDescriptors() - before, expected);
 }
 
+// Returns both ends of each connection between the ranks of this process.
+std::set<std::string> ListConnections() {
+  std::set<std::string> ends;
+  for (int fd = 3; fd < 256; ++fd) {
+    const std::string peer = PeerName(fd);
+    if (peer.starts_with("127.")) ends.insert(LocalAddressOf(fd).ToString() + " " + peer);
+  }
+  return ends;
+}
+
+// Rank 0 has a budget of four stripes, which one link can use up. The others have enough.
+class ScarceStripesTest : public TcpTransportTest {
+ protected:
+  static constexpr std::size_t kStripes = 4;
+
+  void StartWithPeers(int peers) {
+    options_.striping = {.round_trip = Duration::max(),
+                         .parallel_lead = 0,
+                         .budget = static_cast<int>(kStripes) - 4 * (GetParam().threads - 1),
+                         .half_life_bytes = 4 * kMiB,
+                         .retry_bytes = kMiB};
+    Listen(1);
+    options_.striping.budget = 24;
+    Start(peers);
+    for (const auto& transport : transports_) ports_.emplace_back(*transport, 1);
+  }
+  // The message is too short for the further stripes of a long burst.
+  void Transfer(
+      int from, int to, const std::function<void()>& disturb = [] {}) {
+    Bytes sent = RandomBytes(2 * kMiB, ++messages_), got(sent.size());
+    const std::uint64_t receive = ports_[to].Receive(from, kTag, Over(got));
+    const std::uint64_t send = ports_[from].Send(to, kTag, Over(sent));
+    disturb();
+    ports_[from].ExpectOk(send);
+    ports_[to].ExpectOk(receive);
+    EXPECT_TRUE(got == sent);
+  }
+  // Calls `transfer` until one link has kStripes new stripes, and no other stripe is open.
+  bool MovesAllStripes(const std::function<void()>& transfer) {
+    const std::set<std::string> before = ListConnections();
+    const auto is_new = [&](const std::string& end) { return !before.contains(end); };
+    return Eventually([&] {
+      transfer();
+      const std::set<std::string> ends = ListConnections();
+      return HasFailure() || (ends.size() == 2 * (ports_.size() - 1 + kStripes) &&
+                              std::cmp_equal(std::ranges::count_if(ends, is_new), 2 * kStripes));
+    });
+  }
+
+  std::deque<Port> ports_;
+  std::uint64_t messages_ = 0;
+};
+INSTANTIATE_TEST_SUITE_P(Settings, ScarceStripesTest,
+                         ::testing::Values(Setting{.name = "Threads",
+                                                   .control = SecurityMode::kTls,
+                                                   .data = SecurityMode::kTls,
+                                                   .threads = 4}),
+                         NameOfSetting);
+
+// CTest label: tsan-ci
+TEST_P(ScarceStripesTest, StripesMoveToThePeerThatHasTheTraffic) {
+  StartWithPeers(2);
+  for (const int peer : {1, 2}) Synchronize(ports_[0], 0, ports_[peer], peer);
+  EXPECT_TRUE(MovesAllStripes([&] { Transfer(0, 1); }));
+  EXPECT_TRUE(MovesAllStripes([&] { Transfer(0, 2); }));
+  // Rank 0 only receives, so it refuses the first dials of rank 1, and admits later ones.
+  EXPECT_TRUE(MovesAllStripes([&] { Transfer(1, 0); }));
+  EXPECT_TRUE(MovesAllStripes([&] { Transfer(2, 0); }));
+}
+
+// CTest label: tsan-ci
+TEST_P(ScarceStripesTest, MovingStripesLosesNoChunkDuringResets) {
+  StartWithPeers(3);
+  SCOPED_TRACE(fmt::format("--gtest_random_seed={}", GTEST_FLAG_GET(random_seed)));
+  Random random(static_cast<std::uint64_t>(GTEST_FLAG_GET(random_seed)));
+  Bytes chunks = RandomBytes(3 * kChunkBytes);
+  for (int round = 0; round < 36 && !HasFailure(); ++round) {
+    // The previous peer still has chunks in both directions while the next one takes its stripes.
+    const int peer = 1 + round / 4 % 3, previous = 1 + (peer + 1) % 3;
+    const std::uint64_t down = ports_[0].Send(previous, kOtherTag, Over(chunks));
+    const std::uint64_t up = ports_[previous].Send(0, kOtherTag, Over(chunks));
+    for (const auto& [from, to] : {std::pair(0, peer), std::pair(peer, 0)}) {
+      Transfer(from, to, [&] { ResetAConnection(random); });
+    }
+    EXPECT_TRUE(ports_[previous].AwaitPayload(0, kOtherTag) == chunks);
+    EXPECT_TRUE(ports_[0].AwaitPayload(previous, kOtherTag) == chunks);
+    ports_[0].ExpectOk(down);
+    ports_[previous].ExpectOk(up);
+  }
+  // No stripe is left half closed, and the budget has lost none.
+  EXPECT_TRUE(Eventually([&] {
+    Transfer(0, 1);
+    return HasFailure() || ListConnections().size() == 2 * (3 + kStripes);
+  }));
+}
+
 TEST_P(TcpTransportTest, ChunkThatOvertakesItsAnnouncementWaits) {
   Start(2);
   Port port(Rank(0), 1);
@@ -989,6 +1086,10 @@ TEST_P(TcpTransportTest, InvalidFrameFailsThePeer) {
       {{.kind = Kind::kSharedChunk, .length = 1, .message = 1}, "a slot that holds no chunk"},
       {{.kind = Kind::kAcknowledge, .value = kMiB}, "a position that is out of range"},
       {{.kind = Kind::kResume}, "a kind that is out of sequence"},
+      {{.kind = Kind::kClose}, "a connection that cannot be closed"},
+      {{.kind = Kind::kDrained, .value = 1000}, "a connection that cannot be closed"},
+      {{.kind = Kind::kDrained, .value = 1}, "a kind that is out of sequence"},
+      {{.kind = Kind::kReleased, .value = 1}, "a kind that is out of sequence"},
       {{.kind = Kind::kReady, .message = 1}, "an unknown message"}};
   for (const auto& [frame, fault] : cases) {
     transports_.clear();
@@ -1206,7 +1307,7 @@ TEST_P(TcpTransportDialTest, UnauthenticatedConnectionsDoNotDelayRanks) {
   Start(2);
   std::vector<UniqueFd> unauthenticated;
   // These handshakes exceed the limit of pending ones. Rank 1 times out unless rank 0 evicts them.
-  for (int i = 0; i < 20; ++i) {
+  for (int i = 0; i < 60; ++i) {
     unauthenticated.push_back(StallAfterHello(
         addresses_[0][0], {.security_mode = GetParam().data, .credentials = SampleCredentials()}));
   }
@@ -1217,6 +1318,18 @@ TEST_P(TcpTransportDialTest, UnauthenticatedConnectionsDoNotDelayRanks) {
   }
   Port port(Rank(1), 1);
   port.ExpectOk(port.Send(0, kTag, {}));
+}
+
+// The peers have connected all of their stripes, and wait for a core before they send a hello.
+TEST_P(TcpTransportDialTest, HandshakesOfAllStripesMayBePendingTogether) {
+  Start(4);
+  std::vector<UniqueFd> pending;
+  for (std::size_t i = 0; i < 3 * kMaxStripes; ++i) {
+    pending.push_back(Dial(addresses_[0][0], In(seconds(20))).value());
+  }
+  Port port(Rank(1), 1);
+  port.ExpectOk(port.Send(0, kTag, {}));  // rank 0 has accepted the earlier connections
+  EXPECT_EQ(std::ranges::count_if(pending, HasClosed, &UniqueFd::get), 0);
 }
 
 TEST_P(TcpTransportDialTest, SlowHandshakeOfAMemberOutlastsASilentConnection) {

@@ -119,7 +119,7 @@ class StoreServer::Impl final : public StoreServer, public FrameServer::Handler 
     const std::optional<ClientId> earlier = rendezvous_.WaitingAs(request.rank);
     if (earlier && HasClosed(server_.client(*earlier).stream.fd())) rendezvous_.Leave(*earlier);
     pending_.insert_or_assign(id, PendingRequest{.deadline = ReplyDeadline(request.timeout_ms)});
-    server_.acceptor().SetJobSize(request.size);
+    server_.acceptor().ExpectConnections(static_cast<std::size_t>(request.size));
     const std::string& peer = server_.client(id).stream.peer_name();
     const std::uint64_t send_limit = request.send_limit;
     auto outcome = rendezvous_.Arrive(id, std::move(request), peer, Now());

@@ -25,11 +25,17 @@ Result<T> Channel::CheckResult(Result<T> result) const {
 }
 
 Result<std::size_t> Channel::Write(std::span<const std::byte> bytes, bool continues) {
-  return CheckResult(bytes.empty() ? 0 : records_->Write(socket_.get(), bytes, continues));
+  Result<std::size_t> taken =
+      CheckResult(bytes.empty() ? 0 : records_->Write(socket_.get(), bytes, continues));
+  totals_.written += taken.value_or(0);
+  return taken;
 }
 
 Result<std::size_t> Channel::Read(std::span<std::byte> into, bool stops_at_long_record) {
-  return CheckResult(into.empty() ? 0 : records_->Read(socket_.get(), into, stops_at_long_record));
+  Result<std::size_t> got =
+      CheckResult(into.empty() ? 0 : records_->Read(socket_.get(), into, stops_at_long_record));
+  totals_.read += got.value_or(0);
+  return got;
 }
 
 Result<bool> Channel::Flush() { return CheckResult(records_->Flush(socket_.get())); }

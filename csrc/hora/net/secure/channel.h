@@ -28,6 +28,12 @@ class Channel {
  public:
   class Records;  // the record layer of one SecurityMode
 
+  // The bytes that Write has accepted and that Read has returned.
+  struct Totals {
+    std::uint64_t written = 0;
+    std::uint64_t read = 0;
+  };
+
   Channel(UniqueFd socket, std::string peer_name, SecurityMode security_mode,
           std::unique_ptr<Records> records);
   Channel(Channel&&) noexcept;
@@ -37,6 +43,7 @@ class Channel {
   SecurityMode security_mode() const { return security_mode_; }
   int fd() const { return socket_.get(); }
   const std::string& peer_name() const { return peer_name_; }  // the address that errors start with
+  Totals totals() const { return totals_; }  // requires that no thread reads or writes
 
   // Returns the number of leading bytes accepted, or 0 if the call would block. The next call must
   // start with the remaining bytes, because a record header that covers them may have been sent.
@@ -72,6 +79,7 @@ class Channel {
   std::string peer_name_;
   SecurityMode security_mode_;
   std::unique_ptr<Records> records_;
+  Totals totals_;
 };
 
 }  // namespace hora

@@ -59,7 +59,10 @@ void Connector::Begin(std::uint64_t generation,
     alternatives_.push_back({addresses_[alternatives_.size()].front()});
   }
   acceptor_->set_generation(generation);
-  acceptor_->SetJobSize(2 * static_cast<int>(addresses_.size()));  // one connection per plane
+  // Every peer may dial all of its connections at the same time.
+  const std::size_t interfaces = options_.bind.size();
+  acceptor_->ExpectConnections(addresses_.size() * (MaxConnections(Plane::kControl, interfaces) +
+                                                    MaxConnections(Plane::kData, interfaces)));
 }
 
 SecurityMode Connector::ModeOf(Plane plane) const {

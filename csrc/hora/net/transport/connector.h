@@ -1,6 +1,7 @@
 // Dials and accepts the connections of a TcpTransport.
 #pragma once
 
+#include <algorithm>
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
@@ -31,6 +32,13 @@ struct ConnectionKey {
 
   friend auto operator<=>(const ConnectionKey&, const ConnectionKey&) = default;
 };
+
+inline constexpr std::size_t kMaxStripes = 16;  // to one peer, unless there are more interfaces
+
+// Returns the most connections of a link: the primary one, the stripes and the sentinel.
+constexpr std::size_t MaxConnections(Plane plane, std::size_t interfaces) {
+  return plane == Plane::kControl ? 2 : 2 + std::max(kMaxStripes, interfaces);
+}
 
 // All kinds but the first replace a channel.
 enum class DialKind : std::uint8_t {

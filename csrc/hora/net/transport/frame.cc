@@ -23,6 +23,8 @@ TransportFrame UsedFields(const TransportFrame& frame) {
     case kCredit:
       used.context = frame.context;
       [[fallthrough]];
+    case kDrained:
+    case kReleased:
     case kWatch:
     case kAcknowledge:
     case kResume:

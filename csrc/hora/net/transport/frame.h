@@ -45,10 +45,14 @@ struct TransportFrame {
     kCredit,       // returns `value` bytes of credit to `context`
     kProbe,        // asks for kProbeReply, which shows that the earlier slots are free again
     kProbeReply,
-    kWatch,  // asks for a heartbeat every `value` nanoseconds, or for none if zero
+    // These follow the kClose frames of the stripe `value`; see PeerLink::ContinueClosing.
+    kDrained,   // the sender has read the peer's kClose
+    kReleased,  // the sender no longer reads or repairs the stripe
+    kWatch,     // asks for a heartbeat every `value` nanoseconds, or for none if zero
     kHeartbeat,
     kAcknowledge,  // the sender has processed `value` bytes of this connection
     kResume,       // the same, as the first frame of a channel that replaces another
+    kClose,        // no chunk follows on this stripe
     kGoodbye,      // the last frame of a connection whose transport is closing
   };
 

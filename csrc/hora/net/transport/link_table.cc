@@ -36,12 +36,18 @@ LinkTable::LinkTable(const TcpTransportOptions& options, UniqueFd epoll)
                  .epoll = std::move(epoll),
                  .settings = {.heartbeat_timeout = options.heartbeat,
                               .striping = options.striping,
-                              .omits_zeros = options.omits_zeros}} {}
+                              .omits_zeros = options.omits_zeros}} {
+  resources_.close_stripe = [this](int peer) {
+    PeerLink& link = LinkTo(peer, Plane::kData);
+    link.CloseStripe();
+    Activate(link);
+  };
+}
 
 void LinkTable::UseThreads(int count) {
   Check(count >= 1 && resources_.settings.threads == 1, "UseThreads is called once");
   resources_.settings.threads = static_cast<std::size_t>(count);
-  resources_.free_stripes += kStripesPerThread * (count - 1);
+  resources_.stripes.RaiseLimit(kStripesPerThread * (count - 1));
 }
 
 void LinkTable::SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,
@@ -212,7 +218,9 @@ void LinkTable::HandleEvents(const ConnectionKey& key, std::uint32_t epoll_event
 }
 
 void LinkTable::PrepareLinks() {
-  for (PeerLink* const link : active_) {
+  // A link that takes a stripe from another one appends that link.
+  for (std::size_t i = 0; i < active_.size(); ++i) {
+    PeerLink* const link = active_[i];
     EntryOf(link->peer(), link->plane()).is_active = false;
     link->Prepare(ready_);
     Settle(*link);
@@ -239,9 +247,9 @@ std::optional<LinkTable::Transfer> LinkTable::BeginTransfer() {
 // pause limits the throughput. Sent bytes do not count, because they may only have been queued.
 void LinkTable::EndTransfer(const Transfer& transfer) {
   const LinkResources::Settings& settings = resources_.settings;
-  const std::uint64_t received = transfer.link->receiver().totals().bytes;
+  const std::uint64_t received = transfer.link->received_bytes();
   transfer.link->Finish();
-  busy_bytes_ += transfer.link->receiver().totals().bytes - received;
+  busy_bytes_ += transfer.link->received_bytes() - received;
   is_parallel_ |= settings.threads > 1 && (busy_bytes_ >= settings.striping.parallel_burst_bytes ||
                                            transfer.link->is_faster_than_thread());
   Settle(*transfer.link);

@@ -28,6 +28,8 @@ class LinkTable {
   };
 
   LinkTable(const TcpTransportOptions& options, UniqueFd epoll);
+  LinkTable(const LinkTable&) = delete;
+  LinkTable& operator=(const LinkTable&) = delete;
 
   LinkResources& resources() { return resources_; }
   void SetAddresses(const std::vector<std::vector<SocketAddress>>& addresses_by_rank,

@@ -20,11 +20,11 @@ using FrameKind = TransportFrame::Kind;
 constexpr std::size_t kLongBurstBytes = 3u << 20;
 constexpr double kLowestFlowLimit = 4e9 / 8;  // bytes per second; clouds allow 5 Gbit/s or more
 constexpr std::size_t kMinStripes = 6;        // together they hold kEagerCredit
-constexpr std::size_t kMaxStripes = 16;       // unless the hosts have more interfaces
 constexpr std::size_t kMinStripedBytes = 512u << 10;
 constexpr std::size_t kMinChunkBytes = 8u << 10;
-// Two copies through an outbox cost less than encryption, except for short payloads.
-constexpr std::size_t kMaxLocalInlineBytes = 16u << 10;
+// Only chunks can pass through an outbox, which costs less than encryption, or through the stripes,
+// which other threads serve. Neither pays off for a payload of up to this size.
+constexpr std::size_t kShortPayloadBytes = 16u << 10;
 constexpr int kChunksPerProbe = 4;
 constexpr int kMaxDrainRounds = 4096;  // a peer that has failed may still be sending
 
@@ -39,8 +39,11 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       resources_(resources),
       sender_(peer, resources.settings.omits_zeros, resources.contexts, frames_),
       receiver_(peer, plane, resources.contexts, frames_),
-      stripes_(plane == Plane::kControl ? 2 : 2 + std::max(kMaxStripes, interfaces)),
-      is_queued_(stripes_.size()) {}
+      stripes_(MaxConnections(plane, interfaces)),
+      is_queued_(stripes_.size()),
+      is_unreachable_(stripes_.size()),
+      detector_(resources.settings.striping.parallel_burst_bytes,
+                resources.settings.striping.parallel_lead) {}
 
 void PeerLink::Cancel(TransportContext& context, std::uint64_t operation) {
   CopyBorrowed(context, operation);
@@ -84,6 +87,9 @@ void PeerLink::MuteIfTransferring(std::uint16_t index) {
 
 void PeerLink::FillConnections() {
   if (has_ended_) frames_.clear();
+  for (Stripe& stripe : stripes_) {
+    if (stripe.closing.has_begun) ContinueClosing(stripe);
+  }
   if (!is_leaving_ && is_connected() && outcome_.ok()) AssignChunks();
   for (Stripe& stripe : stripes_) {
     FrameConnection* const connection = stripe.connection.get();
@@ -151,16 +157,18 @@ void PeerLink::AppendFrames(FrameConnection& primary) {
     if (primary.out().unsent() >= kFrameBufferBytes) return;
     primary.Append(frames_.front());
   }
-  sender_.Announce(primary.out(), is_local() ? kMaxLocalInlineBytes : kMaxInlineBytes);
+  const bool prefers_chunks = is_local() || (may_use_threads() && detector_.is_fast());
+  sender_.Announce(primary.out(), prefers_chunks ? kShortPayloadBytes : kMaxInlineBytes);
 }
 
 // Also appends the other frames, so that they share a write with the header of a chunk.
 void PeerLink::AssignChunks() {
   FrameConnection& primary = *stripes_[0].connection;
   const bool is_primary_idle = primary.is_idle();
+  if (may_use_threads() && !detector_.is_fast()) UpdateDetector();
   if (is_primary_idle) AppendFrames(primary);
   if (sender_.backlog() == 0) {
-    burst_bytes_ = unblocked_bytes_ = 0;
+    burst_bytes_ = 0;
   } else if (!is_local()) {
     AssignToStripes(is_primary_idle);
   } else if (is_primary_idle && !AssignSharedChunk(primary)) {
@@ -180,49 +188,39 @@ std::size_t PeerLink::AssignChunk(FrameConnection& connection, std::size_t max_b
 bool PeerLink::MayGainFromStripes() {
   if (round_trip_ >= resources_.settings.striping.round_trip) return true;
   Stripe& primary = stripes_[0];
-  if (primary.channel() != nullptr) primary.rate.Update(SendTotalsOf(primary.channel()->fd()));
-  return primary.rate.BytesPerSecond().value_or(0) >= kLowestFlowLimit;
+  SendRate& rate = primary.traffic.rate;
+  if (primary.channel() != nullptr) rate.Update(SendTotalsOf(primary.channel()->fd()));
+  return rate.BytesPerSecond().value_or(0) >= kLowestFlowLimit;
 }
 
-// The queues of a slow network also take a burst without blocking, but they deliver little of it.
-bool PeerLink::HasKeptUpWithThread() const {
-  if (unblocked_bytes_ < resources_.settings.striping.parallel_burst_bytes) return false;
-  std::size_t undelivered = 0;
-  for (const Stripe& stripe : stripes_) {
-    if (stripe.channel() == nullptr) continue;
-    undelivered += stripe.connection->out().unsent() +
-                   static_cast<std::size_t>(UnacknowledgedBytes(stripe.channel()->fd()));
-  }
-  return undelivered <= unblocked_bytes_ / 4;
-}
-
-// A slow network also keeps up now and then, when the thread has waited for a core. The network's
-// lead therefore grows with each burst that it carries in time, and shrinks with each full socket.
-void PeerLink::CompareWithThread(bool is_blocked) {
-  if (is_blocked) {
-    if (std::exchange(unblocked_bytes_, 0) > 0 && lead_ > 0) --lead_;
-  } else if (HasKeptUpWithThread()) {
-    unblocked_bytes_ = 0;
-    ++lead_;
-  }
+// Inline messages also form a burst. The higher levels of a tree send nothing else.
+void PeerLink::UpdateDetector() {
+  if (is_flushed()) return detector_.EndBurst();
+  const auto is_full = [](const Stripe& stripe) {
+    return stripe.connection != nullptr && stripe.connection->is_blocked();
+  };
+  detector_.ContinueBurst(std::ranges::any_of(stripes_, is_full), [this] {
+    std::size_t undelivered = 0;
+    for (const Stripe& stripe : stripes_) {
+      if (stripe.channel() == nullptr) continue;
+      undelivered += static_cast<std::size_t>(UnacknowledgedBytes(stripe.channel()->fd()));
+    }
+    return undelivered;
+  });
 }
 
 // A connection has one thread at a time, so several threads need several connections. They are
 // useful once the network has proved faster than one thread. A single chunk on an idle link stays
 // with its announcement.
-std::size_t PeerLink::UsefulThreads() {
-  if (resources_.settings.threads == 1 || plane_ == Plane::kControl) return 1;
-  bool is_blocked = false;
-  bool is_sending = false;
-  for (const Stripe& stripe : stripes_) {
-    if (stripe.connection == nullptr) continue;
-    is_blocked |= stripe.connection->is_blocked();
-    is_sending |= stripe.connection->has_chunk() || stripe.connection->is_transferring();
-  }
-  if (!is_faster_than_thread()) CompareWithThread(is_blocked);
-  const bool is_single = !is_sending && sender_.backlog() <= kChunkBytes;
-  return is_faster_than_thread() && !is_single ? std::min(resources_.settings.threads, kMaxStripes)
-                                               : 1;
+std::size_t PeerLink::UsefulThreads() const {
+  if (!may_use_threads() || !detector_.is_fast()) return 1;
+  const auto is_busy = [](const Stripe& stripe) {
+    return stripe.connection != nullptr &&
+           (stripe.connection->has_chunk() || stripe.connection->is_transferring());
+  };
+  const bool is_single =
+      sender_.backlog() <= kChunkBytes && std::ranges::none_of(stripes_, is_busy);
+  return is_single ? 1 : std::min(resources_.settings.threads, kMaxStripes);
 }
 
 // Chunks rotate over one connection per interface or thread. The other stripes take over only in a
@@ -238,11 +236,9 @@ void PeerLink::AssignToStripes(bool is_primary_idle) {
   const std::size_t count =
       (spares_primary ? 1 : 0) + std::max(rotating, is_long ? kMinStripes : 0);
   std::span<Stripe> carriers(stripes_.data(), std::min(count, stripes_.size() - 1));
-  if (burst_bytes >= kMinStripedBytes) {
-    for (; next_stripe_ < carriers.size(); ++next_stripe_) Dial(next_stripe_);
-  }
+  if (burst_bytes >= kMinStripedBytes) DialStripes(carriers.size());
   if (spares_primary && carriers.size() > 1 &&
-      std::ranges::all_of(carriers, &Stripe::is_confirmed)) {
+      std::ranges::all_of(carriers, &Stripe::takes_chunks)) {
     carriers = carriers.subspan(1);
   }
   if (interfaces_ > 1) LimitChunksByRate(carriers);
@@ -251,13 +247,11 @@ void PeerLink::AssignToStripes(bool is_primary_idle) {
   std::size_t writing = 0;
   for (std::size_t i = 0; i < carriers.size() && writing < width && sender_.backlog() > 0; ++i) {
     const Stripe& stripe = carriers[i < width ? (first + i) % width : i];
-    if (!stripe.is_confirmed || !stripe.connection->is_writable() || stripe.chunk_limit == 0)
-      continue;
+    const std::size_t limit = stripe.traffic.chunk_limit;
+    if (!stripe.takes_chunks() || !stripe.connection->is_writable() || limit == 0) continue;
     ++writing;
     if (&stripe == stripes_.data() ? !is_primary_idle : !stripe.connection->is_idle()) continue;
-    const std::size_t bytes = AssignChunk(*stripe.connection, stripe.chunk_limit);
-    burst_bytes_ += bytes;
-    unblocked_bytes_ += bytes;
+    burst_bytes_ += AssignChunk(*stripe.connection, limit);
     ++assigned_chunks_;
   }
 }
@@ -266,16 +260,16 @@ void PeerLink::AssignToStripes(bool is_primary_idle) {
 // that take about as long as those of the fastest, and none while it has a longer queue in time.
 void PeerLink::LimitChunksByRate(std::span<Stripe> carriers) {
   const auto is_working = [](const Stripe& stripe) {
-    return stripe.is_confirmed && stripe.channel() != nullptr;
+    return stripe.takes_chunks() && stripe.channel() != nullptr;
   };
   auto working = carriers | std::views::filter(is_working);
   double fastest = 1;
   for (Stripe& stripe : working) {
-    stripe.rate.Update(SendTotalsOf(stripe.channel()->fd()));
-    fastest = std::max(fastest, stripe.rate.BytesPerSecond().value_or(0));
+    stripe.traffic.rate.Update(SendTotalsOf(stripe.channel()->fd()));
+    fastest = std::max(fastest, stripe.traffic.rate.BytesPerSecond().value_or(0));
   }
   const auto share_of = [&](const Stripe& stripe) {
-    return stripe.rate.BytesPerSecond().value_or(fastest) / fastest;
+    return stripe.traffic.rate.BytesPerSecond().value_or(fastest) / fastest;
   };
   std::vector<double> queues;  // in bytes that the fastest connection sends in the same time
   for (Stripe& stripe : working) {
@@ -288,7 +282,7 @@ void PeerLink::LimitChunksByRate(std::span<Stripe> carriers) {
   for (Stripe& stripe : working) {
     const auto bytes = static_cast<std::size_t>(kChunkBytes * std::min(1.0, 2 * share_of(stripe)));
     const bool is_behind = *queue++ > longest_allowed;
-    stripe.chunk_limit = is_behind ? 0 : std::max(kMinChunkBytes, bytes / 64 * 64);
+    stripe.traffic.chunk_limit = is_behind ? 0 : std::max(kMinChunkBytes, bytes / 64 * 64);
   }
 }
 
@@ -322,19 +316,32 @@ void PeerLink::Finish() {
   for (Stripe& stripe : stripes_) {
     if (stripe.connection == nullptr) continue;
     if (!stripe.connection->is_io_done()) {
-      is_open |= !stripe.has_heard_goodbye;
+      is_open |= stripe.is_open();
       continue;
     }
     stripe.connection->EndTransfer();
+    CountBytes(stripe);
     stripe.connection->AdvancePayload(receiver_);
     ReadFrames(stripe);
     if (stripe.connection == nullptr) continue;
     if (const auto chunk = stripe.connection->TakeSentChunk()) sender_.EndChunk(*chunk);
     stripe.connection->UpdateLowWatermark();
     UpdateEvents(stripe, stripe.connection->WantedEvents());
-    is_open |= !stripe.has_heard_goodbye;
+    is_open |= stripe.is_open();
   }
   if (!is_open) SetOutcome(ShutDownError());
+}
+
+void PeerLink::CountBytes(Stripe& stripe) {
+  if (stripe.channel() == nullptr) return;
+  const Channel::Totals now = stripe.channel()->totals();
+  const Channel::Totals before = std::exchange(stripe.traffic.counted, now);
+  const std::uint64_t written = now.written - before.written, read = now.read - before.read;
+  if (written + read == 0) return;
+  totals_.written += written;
+  totals_.read += read;
+  detector_.AddSentBytes(written);
+  if (plane_ == Plane::kData) resources_.stripes.AddBytes(peer_, written + read);
 }
 
 void PeerLink::ReadFrames(Stripe& stripe) {
@@ -408,6 +415,10 @@ Status PeerLink::HandleFrame(Stripe& stripe, const TransportFrame& frame) {
       if (pending_probes_ == 0) return InvalidFrame(frame, "a reply to no probe");
       --pending_probes_;
       break;
+    case kClose:
+    case kDrained:
+    case kReleased:
+      return HandleClosingFrame(stripe, frame);
     case kWatch:
       requested_period_ = Duration(frame.value);
       resources_.needs_thread = true;

@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -15,12 +16,14 @@
 #include "hora/net/socket/close_on_fork.h"
 #include "hora/net/transport/connector.h"
 #include "hora/net/transport/context_table.h"
+#include "hora/net/transport/fast_link_detector.h"
 #include "hora/net/transport/frame_connection.h"
 #include "hora/net/transport/message_receiver.h"
 #include "hora/net/transport/message_sender.h"
 #include "hora/net/transport/outboxes.h"
 #include "hora/net/transport/replay_log.h"
 #include "hora/net/transport/send_rate.h"
+#include "hora/net/transport/stripe_budget.h"
 
 namespace hora {
 
@@ -44,8 +47,9 @@ struct LinkResources {
   ContextTable contexts{};
   Outboxes outboxes{};
   BlockPool blocks{};
-  int free_stripes = 24;  // limits the descriptors of a process with many peers; grows with threads
-  Duration round_trip{};  // the longest of all connections, without queueing
+  StripeBudget stripes{settings.striping.budget, settings.striping.half_life_bytes};
+  std::function<void(int peer)> close_stripe{};  // calls CloseStripe of that peer's data link
+  Duration round_trip{};                         // the longest of all connections, without queueing
   // These are for the transport's thread, which is woken if `needs_thread` is set.
   std::vector<DialRequest> dial_requests{};
   bool needs_thread = false;
@@ -87,10 +91,13 @@ class PeerLink {
   bool IgnoreDialTimeout(bool continues);
   void HandleDialed(std::uint16_t stripe, Result<Channel> channel, bool is_detour);
   void HandleAccepted(std::uint16_t stripe, Channel channel, bool resumes);
+  // Returns the last stripe to the budget at once, and closes it after its chunks have arrived.
+  void CloseStripe();
   // Replaces stalled channels and detours, and sends overdue acknowledgments. Call periodically.
   void CheckConnections();
   bool loses_large_packets() const;
-  bool is_faster_than_thread() const { return lead_ >= resources_.settings.striping.parallel_lead; }
+  bool is_faster_than_thread() const { return detector_.is_fast(); }
+  std::uint64_t received_bytes() const { return totals_.read; }  // on the wire
   Duration round_trip() const { return round_trip_; }  // without queueing; zero if unknown
 
   void HandleEvents(std::uint16_t stripe, std::uint32_t epoll_events);
@@ -137,9 +144,12 @@ class PeerLink {
     std::unique_ptr<FrameConnection> connection;
     std::uint32_t events = 0;               // registered with epoll
     TimePoint retry_at = TimePoint::max();  // when to try its preferred route again
-    SendRate rate;
-    std::size_t chunk_limit = kChunkBytes;  // see LimitChunksByRate
-    Status break_cause;                     // why the connection has no channel
+    struct {
+      SendRate rate;
+      std::size_t chunk_limit = kChunkBytes;  // see LimitChunksByRate
+      Channel::Totals counted;                // by CountBytes
+    } traffic;                                // of the current channel
+    Status break_cause;                       // why the connection has no channel
     struct {
       bool is_current = false;  // at the last CheckConnections
       int empty_channels = 0;   // successive ones that stalled before they carried much data
@@ -150,24 +160,42 @@ class PeerLink {
     bool is_paused = false;  // its next chunk has overtaken the announcement
     bool has_said_goodbye = false;
     bool has_heard_goodbye = false;
+    struct {  // see ContinueClosing
+      bool has_begun = false;
+      bool has_sent_close = false;
+      bool has_heard_close = false;
+      bool has_sent_drained = false;
+      bool has_heard_drained = false;
+      bool has_sent_released = false;
+      bool has_heard_released = false;
+    } closing;
 
     const Channel* channel() const { return connection ? connection->channel() : nullptr; }
     bool is_broken() const { return connection != nullptr && channel() == nullptr; }
+    bool takes_chunks() const { return is_confirmed && !closing.has_begun; }
+    // Returns whether the peer may still send data on the connection.
+    bool is_open() const { return !has_heard_goodbye && !closing.has_heard_close; }
   };
 
   bool is_local() const { return resources_.outboxes.Contains(peer_); }
   ConnectionKey KeyOf(const Stripe& stripe) const;
-  // Returns whether the connection counts against LinkResources::free_stripes.
+  // Returns whether the connection counts against the StripeBudget.
   bool IsLimited(std::size_t index) const { return index > 0 && index + 1 < stripes_.size(); }
+  // Returns whether the budget has room for a stripe. May close a stripe of another peer for that.
+  bool MakeRoom();
   void Dial(std::size_t index);
+  void DialStripes(std::size_t end);
   void StartDialing(Stripe& stripe, DialKind kind);
   void StopDialing(Stripe& stripe);
   void HandleDialError(Stripe& stripe, const Status& error);
-  Admission Admit(std::size_t index, bool resumes) const;
+  Admission Admit(std::size_t index, bool resumes);
   void Attach(Stripe& stripe, Channel channel, bool resumes);
   void Unwatch(Stripe& stripe);
   void Repair(Stripe& stripe, DialKind kind);
   void CheckPacketSize(Stripe& stripe, bool has_stalled);
+  void BeginClosing(Stripe& stripe);
+  void ContinueClosing(Stripe& stripe);
+  Status HandleClosingFrame(Stripe& stripe, const TransportFrame& frame);
   void Disconnect(Stripe& stripe);
   void UpdateEvents(Stripe& stripe, std::uint32_t events);
 
@@ -176,15 +204,18 @@ class PeerLink {
   void FillConnections();
   void AssignChunks();
   bool MayGainFromStripes();
-  bool HasKeptUpWithThread() const;
-  void CompareWithThread(bool is_blocked);
-  std::size_t UsefulThreads();
+  bool may_use_threads() const {
+    return resources_.settings.threads > 1 && plane_ == Plane::kData && !is_local();
+  }
+  void UpdateDetector();
+  std::size_t UsefulThreads() const;
   void AssignToStripes(bool is_primary_idle);
   void LimitChunksByRate(std::span<Stripe> carriers);
   // Returns the size of the chunk.
   std::size_t AssignChunk(FrameConnection& connection, std::size_t max_bytes);
   bool AssignSharedChunk(FrameConnection& primary);
 
+  void CountBytes(Stripe& stripe);
   void ReadFrames(Stripe& stripe);
   Status HandleFrame(Stripe& stripe, const TransportFrame& frame);
   Status HandleChunk(FrameConnection& connection, const TransportFrame& frame);
@@ -202,10 +233,13 @@ class PeerLink {
 
   std::vector<Stripe> stripes_;  // the primary connection is the first, and the sentinel the last
   std::vector<bool> is_queued_;  // by stripe
-  std::size_t next_stripe_ = 1;  // the first that this end has not tried to dial
+  std::vector<bool> is_unreachable_;  // by stripe: whether its first dial has failed
+  std::size_t next_stripe_ = 1;       // the first that DialStripes has not tried in this round
+  std::uint64_t next_round_ = 0;  // the value of totals_.written at which DialStripes starts again
+  bool is_peer_full_ = false;     // the peer has refused the last stripe that this end dialed
+  Channel::Totals totals_;        // of all channels
+  FastLinkDetector detector_;
   std::size_t burst_bytes_ = 0;  // assigned since the backlog was last empty
-  std::size_t unblocked_bytes_ = 0;  // those of them since lead_ was last updated
-  int lead_ = 0;                     // see CompareWithThread
   std::size_t assigned_chunks_ = 0;
   Duration round_trip_{};
   int unprobed_chunks_ = 0;  // shared chunks since the last probe

@@ -23,11 +23,16 @@ namespace hora {
 struct StripingThresholds {
   // From this round trip, a long burst needs the windows of several connections.
   Duration round_trip = std::chrono::milliseconds(5);
-  // The size of the bursts that show whether the network is faster than one thread.
+  // The arguments of each link's FastLinkDetector. A rank also starts further threads once it has
+  // received `parallel_burst_bytes` without a pause.
   std::size_t parallel_burst_bytes = 1u << 20;
-  // Further threads and their connections are used once the bursts that the network has carried
-  // as fast as one thread could send them outnumber those that filled the socket by this much.
   int parallel_lead = 4;
+  // The arguments of the StripeBudget, which limits the descriptors of a process with many peers.
+  // Each further thread raises the limit.
+  int budget = 24;
+  std::uint64_t half_life_bytes = 512u << 20;
+  // A link that lacks stripes asks for them again whenever it has sent this many bytes.
+  std::size_t retry_bytes = 16u << 20;
 };
 
 struct TcpTransportOptions {

@@ -37,7 +37,7 @@ def start_threads(ranks):
     """Runs large allreduces until every rank has found that its network is fast."""
 
     def all_have_threads():
-        ranks.call(on_rank.allreduce_buckets, 2, 4 * MIB)
+        ranks.call(on_threaded_rank.allreduce_random, 8 * MIB)
         return all(ranks.call(on_threaded_rank.count_transfer_threads))
 
     wait_until(all_have_threads, "a transfer thread on every rank")
@@ -54,7 +54,8 @@ def test_only_large_transfers_on_a_fast_link_get_threads_and_connections():
         ranks.call(on_rank.allreduce_buckets, 200, 1000)
         connections = ranks.call(on_rank.opened_connections)
         with network.limited(20):
-            ranks.call(on_rank.allreduce_buckets, 1, MIB)
+            ranks.call(on_threaded_rank.allreduce_random, MIB)
+            ranks.call(on_threaded_rank.allreduce_embedding)  # only its bytes on the wire count
         assert ranks.call(on_threaded_rank.count_transfer_threads) == [0, 0]
         assert ranks.call(on_rank.opened_connections) == connections
 
@@ -63,6 +64,30 @@ def test_only_large_transfers_on_a_fast_link_get_threads_and_connections():
         assert ranks.call(on_rank.opened_connections) != connections
         ranks.call(on_threaded_rank.wait_until_transfer_threads_sleep)
         ranks.call(dist.destroy_process_group)
+
+
+def test_rank_that_only_receives_gets_threads():
+    with job([1, 1], threads=4) as (_, ranks):
+        ranks.call(dist.init_process_group, "hora")
+
+        def receiver_has_threads():
+            ranks.call(on_threaded_rank.send_to_rank_1, 16 * MIB)
+            return ranks.call(on_threaded_rank.count_transfer_threads)[1] > 0
+
+        wait_until(receiver_has_threads, "a transfer thread on the receiver")
+
+
+def test_partner_that_gets_short_messages_gets_connections():
+    # The second partner of an allreduce gets a third of the bytes, in messages of up to 64 KiB.
+    threads = 8
+    with job([1] * 4, threads) as (_, ranks):
+        ranks.call(dist.init_process_group, "hora")
+
+        def both_partners_have_connections():
+            ranks.call(on_threaded_rank.allreduce_random, 24 * MIB)
+            return all(x[1] > threads for x in ranks.call(on_threaded_rank.count_connections))
+
+        wait_until(both_partners_have_connections, "further connections to both partners")
 
 
 def test_calls_of_torch_distributed_are_right_with_threads():

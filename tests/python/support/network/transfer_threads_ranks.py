@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import subprocess
+from collections import Counter
 from pathlib import Path
 
 import hora.torch as hvd
@@ -32,6 +34,31 @@ def wait_until_transfer_threads_sleep() -> None:
         return all(") S " in (task / "stat").read_text() for task in transfer_threads())
 
     wait_until(all_sleep, "the sleep of all transfer threads")
+
+
+def count_connections() -> list[int]:
+    """Returns the number of connections to each other host, largest first."""
+    lines = subprocess.check_output(["ss", "-Htn", "state", "established"], text=True).splitlines()
+    ends = [[end.rpartition(":")[0] for end in line.split()[2:4]] for line in lines]
+    return sorted(Counter(peer for own, peer in ends if peer != own).values(), reverse=True)
+
+
+def allreduce_random(nbytes: int) -> None:
+    dist.all_reduce(torch.randn(nbytes // 4))
+
+
+def allreduce_embedding() -> None:
+    """Sums a gradient of 50 MB, of which few rows are not zero."""
+    gradient = torch.zeros(50_000, 256)
+    gradient[torch.randint(len(gradient), (32,))] = torch.randn(32, 256)
+    dist.all_reduce(gradient)
+
+
+def send_to_rank_1(nbytes: int) -> None:
+    if dist.get_rank() == 0:
+        dist.send(torch.randn(nbytes // 4), 1)
+    else:
+        dist.recv(torch.empty(nbytes // 4), 0)
 
 
 def digest(tensors: list[torch.Tensor]) -> str:
@@ -88,6 +115,6 @@ def train_during_resets(resets: int, steps: int = 0) -> tuple[str, int]:
 def allreduce_until_error() -> str:
     try:
         while True:
-            dist.all_reduce(torch.ones(4 << 20), dist.ReduceOp.MAX)
+            dist.all_reduce(torch.randn(4 << 20), dist.ReduceOp.MAX)
     except RuntimeError as error:
         return str(error)
