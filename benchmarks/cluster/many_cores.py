@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import math
 
 SLOWDOWN = 20  # 16 busy emulated cores then need less than one real core
+MAX_CORES = 32  # of all hosts together; more need a greater slowdown
 MAIN_THREAD = "main"
 
 ThreadTimes = dict[str, list[float]]  # the seconds of the threads of each name, largest first
@@ -23,9 +25,14 @@ def variables(cores: int) -> dict[str, str]:
     }
 
 
-def slow_down() -> None:
-    """Slows all threads of this process down by ``SLOWDOWN``."""
-    ctypes.CDLL(None).SlowDown(SLOWDOWN)
+def slowdown(total_cores: int) -> int:
+    """Returns the factor with which two real cores can emulate ``total_cores`` on all hosts."""
+    return SLOWDOWN * math.ceil(total_cores / MAX_CORES)
+
+
+def slow_down(factor: int = SLOWDOWN) -> None:
+    """Slows all threads of this process down by ``factor``."""
+    ctypes.CDLL(None).SlowDown(factor)
 
 
 def restore_speed() -> ThreadTimes:

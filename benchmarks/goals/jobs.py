@@ -159,13 +159,13 @@ def _command(spec: JobSpec, *horarun_options: str) -> list[str]:
     return ["env", *variables, *horarun, *horarun_options, python, *WORKER]
 
 
-def _horovod_command(*mpiexec_options: str, cores: int = 0) -> list[str]:
+def _horovod_command(*mpiexec_options: str, cores: int = 0, ranks: int = 1) -> list[str]:
     prefix = peers.install_horovod()
     variables = [f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1", peers.HOROVOD_WARNINGS]
     if cores:
         variables += [peers.preload("many_cores", "sleeping_poll")]
         variables += map("=".join, many_cores.variables(cores).items())
-        variables += [f"HOROVOD_CYCLE_TIME={HOROVOD_CYCLE_MS * many_cores.SLOWDOWN}"]
+        variables += [f"HOROVOD_CYCLE_TIME={HOROVOD_CYCLE_MS * many_cores.slowdown(ranks * cores)}"]
     mpiexec = [f"{prefix}/bin/mpiexec", *mpiexec_options]
     return ["env", *variables, *mpiexec, f"{prefix}/bin/python", *WORKER]
 
@@ -206,7 +206,7 @@ def launch_horovod(
     size = ranks_per_host * len(network.names)
     hosts = ",".join(f"{name}:{ranks_per_host}" for name in network.names)
     command = [*peers.horovod_variables(), *map("=".join, variables)]
-    command += _horovod_command("-hosts", hosts, "-n", str(size), cores=cores)
+    command += _horovod_command("-hosts", hosts, "-n", str(size), cores=cores, ranks=size)
     with (
         login_shell(network, divides_cores=divides_cores) as on_h1,
         _launch([*on_h1, *command], size, SuspendedRanks()) as ranks,

@@ -36,7 +36,11 @@ class Layout:
 
     @property
     def slowdown(self) -> int:
-        return many_cores.SLOWDOWN if self.cores else 1
+        return many_cores.slowdown(self.hosts * self.cores) if self.cores else 1
+
+    def link_s(self, nbytes: int) -> float:
+        """Returns the time in which a host's link carries its share of an allreduce, unpacked."""
+        return 2 * (self.hosts - 1) / self.hosts * nbytes * 8 / (LINK_MBIT * 1e6)
 
     def row(self, case: str) -> str:
         cores = {0: "real cores", 1: "1 core"}.get(self.cores, f"{self.cores} cores")
@@ -46,7 +50,12 @@ class Layout:
 ONE_CORE = Layout(2, 1)
 EIGHT_CORES = Layout(2, 8)
 # The layouts of a group share their hosts and their turns. The last one validates the emulation.
-GROUPS = ([ONE_CORE, Layout(2, 4), EIGHT_CORES], [Layout(4, 4)], [Layout(2, 0, turns=15)])
+GROUPS = (
+    [ONE_CORE, Layout(2, 4), EIGHT_CORES],
+    [Layout(4, 4)],
+    [Layout(8, 8)],
+    [Layout(2, 0, turns=15)],
+)
 LIBRARIES = ("hora", WITHOUT_TLS, DDP_ON_GLOO, "Horovod", NO_COMMUNICATION)
 LINK_MBIT = 25_000
 TENSOR_BYTES = 24_000_000
@@ -60,9 +69,9 @@ WARMUP_STEPS = 2  # DDP rebuilds its buckets in the second step
 BLOCKING = "blocking"
 BACKGROUND = "background"
 STEP = "step"
-# For each case, the case of Gloo that hora is compared with, and the lowest ratio of their speeds.
-SPEED_TARGETS = {BLOCKING: (BLOCKING, 2.5), BACKGROUND: (BLOCKING, 2.5), STEP: (STEP, 1.4)}
-CASES = list(SPEED_TARGETS)
+# The longest time of each case with 8 cores, as a multiple of its lower bound.
+TIME_TARGETS = {BLOCKING: 1.25, BACKGROUND: 1.25, STEP: 1.1}
+CASES = list(TIME_TARGETS)
 MAX_CPU_GROWTH = 1.1  # from one core to eight
 
 
@@ -108,7 +117,7 @@ def measure_case(
         is_emulated = layouts[job].cores > 0
         job.call(scaling_steps.reset)
         if is_emulated:
-            job.call(many_cores.slow_down)
+            job.call(many_cores.slow_down, layouts[job].slowdown)
         samples = job.call(scaling_steps.run_at, time.monotonic() + pause_s)
         if is_emulated:  # the CPU time of the process would include that of the emulation
             ranks = job.call(many_cores.restore_speed)
@@ -150,8 +159,22 @@ def format_profile(turns: Sequence[many_cores.ThreadTimes]) -> str:
     return ", ".join(parts)
 
 
-def record_row(bench: Bench, row: str, measurement: Measurement) -> None:
+def times_over_bound(
+    bench: Bench, layout: Layout, case: str, seconds: Samples
+) -> dict[str, paired.Estimate]:
+    """Divides each library's time by that of the link, or of the step without communication."""
+    if case != STEP:
+        bound = [layout.link_s(bench.size(TENSOR_BYTES))] * len(next(iter(seconds.values())))
+    elif not (bound := seconds.get(NO_COMMUNICATION, [])):
+        return {}
+    return {name: paired.ratio(each, bound) for name, each in seconds.items() if each is not bound}
+
+
+def record_row(bench: Bench, layout: Layout, case: str, measurement: Measurement) -> None:
+    row = layout.row(case)
     record_means(bench, "many-cores-time", row, measurement.seconds)
+    if ratios := times_over_bound(bench, layout, case, measurement.seconds):
+        record_estimates(bench, "many-cores-bound", row, ratios, "×")
     if gloo := measurement.seconds.get(DDP_ON_GLOO):
         others = {name: each for name, each in measurement.seconds.items() if each is not gloo}
         speeds = {name: paired.ratio(gloo, each) for name, each in others.items()}
@@ -170,10 +193,9 @@ def check_targets(bench: Bench, rows: dict[str, Measurement], case: str) -> None
     """Checks those targets of a case whose rows were measured."""
     if not (many := rows.get(EIGHT_CORES.row(case))):
         return
-    gloo_case, limit = SPEED_TARGETS[case]
-    if (peer := rows.get(EIGHT_CORES.row(gloo_case))) and DDP_ON_GLOO in peer.seconds:
-        speed = paired.ratio(peer.seconds[DDP_ON_GLOO], many.seconds["hora"]).mean
-        bench.at_least(f"{EIGHT_CORES.row(case)}, speed over Gloo's ({gloo_case})", speed, limit)
+    if ratio := times_over_bound(bench, EIGHT_CORES, case, many.seconds).get("hora"):
+        bound = "that without communication" if case == STEP else "the link's"
+        bench.at_most(f"{EIGHT_CORES.row(case)}, time over {bound}", ratio.mean, TIME_TARGETS[case])
     if one := rows.get(ONE_CORE.row(case)):
         names = [name for name in many.cpu_s if name in one.cpu_s]
         growth = {name: paired.ratio(many.cpu_s[name], one.cpu_s[name]) for name in names}
@@ -198,7 +220,7 @@ def measure_group(bench: Bench, layouts: Sequence[Layout]) -> None:
             if selected := {x: jobs for x, jobs in started.items() if bench.selects(x.row(case))}:
                 for layout, measurement in measure_case(bench, selected, case, warm).items():
                     rows[layout.row(case)] = measurement
-                    record_row(bench, layout.row(case), measurement)
+                    record_row(bench, layout, case, measurement)
                 check_targets(bench, rows, case)
 
 

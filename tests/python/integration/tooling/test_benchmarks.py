@@ -141,7 +141,7 @@ def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):
     if reason := unavailable_reason():
         pytest.skip(reason)
     with Bench(is_quick=True, omitted=["Horovod"], prints_profiles=True) as bench:
-        outcome = bench.measure(hosts_with_many_cores, "8 cores")
+        outcome = bench.measure(hosts_with_many_cores, "2 hosts, 8 cores")
     assert not outcome.states & {"FAILED", "incomplete"}
     libraries = {"hora", WITHOUT_TLS, DDP_ON_GLOO}
     for case in CASES:
@@ -149,7 +149,7 @@ def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):
         baseline = {NO_COMMUNICATION} if case == STEP else set()
         assert cpu.keys() == libraries | baseline and min(cpu.values()) > 0
     output = capfd.readouterr().out
-    assert output.count("speed over Gloo's") == len(CASES)
+    assert output.count(", time over ") == len(CASES)
     assert output.count(" main ") == len(CASES) * len(libraries) + 1
 
 
