@@ -189,7 +189,7 @@ TEST_P(HandshakeTest, VersionMismatchNamesBothVersions) {
   ASSERT_EQ(listener.Advance(), Progress::kFailed);
   EXPECT_EQ(listener.failure().code(), StatusCode::kInvalidArgument);
   EXPECT_NE(listener.failure().message().find("version 47"), std::string::npos);
-  EXPECT_NE(listener.failure().message().find("version 11;"), std::string::npos);
+  EXPECT_NE(listener.failure().message().find("version 12;"), std::string::npos);
   // The listener replies, so that the peer sees the mismatch too.
   EXPECT_EQ(ReceiveAll(remote.get()).size(), kHelloBytes);
 }

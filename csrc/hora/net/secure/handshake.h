@@ -20,7 +20,7 @@ struct NetworkHello;
 class TlsSession;
 
 // Increase this after a change to a wire format, or to the messages that a collective exchanges.
-inline constexpr std::uint32_t kNetworkVersion = 11;
+inline constexpr std::uint32_t kNetworkVersion = 12;
 // The time in which a new connection must send its hello.
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 
