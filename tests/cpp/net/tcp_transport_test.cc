@@ -699,6 +699,30 @@ TEST_P(TcpTransportTest, LongBurstOpensStripesWithinTheBudget) {
   EXPECT_EQ(CountDescriptors() - before, expected);
 }
 
+// `hora status` divides these bytes by their time, which must give the rate of the link.
+TEST_P(TcpTransportTest, ReceivedBytesAreThoseOnTheWire) {
+  if (GetParam().shares_memory) return;
+  Start(2);
+  Port a(Rank(0), 1), b(Rank(1), 1);
+  // Like a gradient under autocast, of which one half is unused.
+  Bytes sent = RandomBytes(4 * kMiB);
+  for (std::size_t i = 0; i < sent.size(); ++i) {
+    if (i % 4 < 2 || i >= sent.size() / 2) sent[i] = std::byte{0};
+  }
+  a.ExpectOk(a.Send(1, kTag, Over(sent)));
+  EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+  const std::uint64_t reported = Rank(1).Received().at(0).bytes;
+  std::uint64_t acknowledged = 0;
+  EXPECT_TRUE(Eventually([&] {
+    acknowledged = 0;
+    for (int fd = 3; fd < 256; ++fd) {
+      if (PeerName(fd).starts_with("127.")) acknowledged += SendTotalsOf(fd).acknowledged_bytes;
+    }
+    return acknowledged >= reported;
+  }));
+  EXPECT_LT(acknowledged, reported + reported / 20);  // headers and handshakes
+}
+
 // Returns both ends of each connection between the ranks of this process.
 std::set<std::string> ListConnections() {
   std::set<std::string> ends;

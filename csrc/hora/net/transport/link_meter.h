@@ -11,8 +11,8 @@ namespace hora {
 struct LinkTotals {
   int peer = -1;
   std::uint64_t messages = 0;
-  std::uint64_t bytes = 0;
-  Duration busy{};  // the time during which at least one message was on its way
+  std::uint64_t bytes = 0;  // of the payloads on the wire, so that bytes / busy is the link's rate
+  Duration busy{};          // the time during which at least one message was on its way
 };
 
 // A message is on its way from the time at which it was sent, so a late sender does not make the
