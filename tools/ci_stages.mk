@@ -47,7 +47,7 @@ asan-ci: build-asan-ci
 build-asan-ci: $(SETUP)
 	tools/configure_sanitizer.sh asan
 	cmake --build --preset asan --target \
-	  $(addsuffix _test,wire net control membership cuda parameter_server collectives engine)
+	  $(addsuffix _test,kernels wire net control membership cuda parameter_server collectives engine)
 
 # Run only the quick tests of the engine and the transport under ThreadSanitizer.
 tsan-ci: build-tsan-ci

@@ -14,7 +14,7 @@ cmake_policy(VERSION 3.24)
 set(asan_sources
     control/*.cc cuda/*.cc membership/*.cc net/*.cc parameter_server/*.cc wire/*.cc
     collectives/device_*.cc collectives/nccl_*.cc collectives/network_backend_test.cc
-    collectives/staged_*.cc
+    collectives/packed_chunks_test.cc collectives/staged_*.cc kernels/packing_test.cc
     engine/device_*.cc engine/direct_calls_test.cc engine/gpu_*.cc engine/hosts_test.cc
     engine/p2p_lane_test.cc engine/unauthenticated_peers_test.cc)
 set(tsan_comment "// CTest label: tsan-ci")

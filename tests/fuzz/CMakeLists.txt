@@ -5,7 +5,7 @@ if(NOT CMAKE_CXX_COMPILER_ID MATCHES "Clang")
 endif()
 
 # Instrument the libraries under test for coverage-guided fuzzing.
-set(decoders wire net control membership parameter_server)
+set(decoders kernels wire net control membership parameter_server)
 foreach(decoder IN LISTS decoders)
   target_compile_options(hora_${decoder} PRIVATE -fsanitize=fuzzer-no-link)
 endforeach()

@@ -7,24 +7,6 @@
 #include "fuzz_input.h"
 #include "hora/net/transport/link_table.h"
 
-namespace {
-
-// The sent and the omitted runs must alternate, and cover the chunk exactly.
-void CheckRuns(const hora::ZeroBlocks& zeros) {
-  std::size_t payload_bytes = 0;
-  for (std::size_t offset = 0; offset < zeros.chunk_bytes();) {
-    const hora::ZeroBlocks::Run sent = zeros.NextSent(offset), omitted = zeros.NextOmitted(offset);
-    const hora::ZeroBlocks::Run& next = sent.offset == offset ? sent : omitted;
-    hora::fuzz::Require(sent.offset != omitted.offset && next.offset == offset && next.bytes > 0 &&
-                        next.end() <= zeros.chunk_bytes());
-    if (&next == &sent) payload_bytes += sent.bytes;
-    offset = next.end();
-  }
-  hora::fuzz::Require(payload_bytes == zeros.payload_bytes());
-}
-
-}  // namespace
-
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   const auto bytes = fuzz::Input(data, size).rest();
@@ -32,7 +14,6 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
     const auto header = bytes.first<kFrameHeaderBytes>();
     const Result<TransportFrame> frame = DecodeTransportFrame(header);
     fuzz::Require(!frame || std::ranges::equal(EncodeTransportFrame(*frame), header));
-    if (frame && frame->kind == TransportFrame::Kind::kChunk) CheckRuns(ZeroBlocksOf(*frame));
   }
 
   const SocketAddress address = *SocketAddress::Parse("127.0.0.1:1");
@@ -46,7 +27,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
 
   constexpr std::uint64_t kReceives = 4;
   std::vector<std::vector<std::byte>> buffers(kReceives, std::vector<std::byte>(8));
-  buffers.back() = std::vector<std::byte>(1000);  // has several ZeroBlocks
+  buffers.back() = std::vector<std::byte>(1000);  // long enough to be packed
   for (std::uint64_t id = 0; id < kReceives; ++id) {
     links.Receive(context, 1, {.operation = id}, {.id = id, .into = ByteStream({buffers[id]})});
   }

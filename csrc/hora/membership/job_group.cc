@@ -77,7 +77,7 @@ Status CheckRankInfos(const std::vector<RankInfo>& infos) {
                    "HORA_RACKS (--racks): set the same for all ranks",
                    rank, info.host, infos[0].host);
     }
-    // A rank that omits zeros also reveals those of the sums that it forwards for the others.
+    // A rank that packs also reveals the packed sizes of the sums that it forwards for the others.
     if (info.omits_zeros != infos[0].omits_zeros) {
       return differs("HORA_OMIT_ZEROS", int{info.omits_zeros}, int{infos[0].omits_zeros});
     }

@@ -377,8 +377,9 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                           "in groups that replace Gloo")),
         _engine(_choice("HORA_CONTROL_PLANE", "tls", ("tls", "mac"), "security of negotiation and "
                         "heartbeats, which are always encrypted; mac is an alias of tls")),
-        _engine(_switch("HORA_OMIT_ZEROS", "omit blocks of zeros between hosts; 0 keeps the "
-                        "sizes of encrypted messages independent of the data", default=1)),
+        _engine(_switch("HORA_OMIT_ZEROS", "pack zeros and floats losslessly between hosts; 0 "
+                        "keeps the sizes of encrypted messages independent of the data",
+                        default=1)),
         _switch("HORA_NO_PICKLE", "send objects and elastic state without pickle, unless a call "
                 "passes `allow_pickle=True`"),
         Variable("HORA_MPI", "the launcher's MPI, else the installed one",

@@ -2,7 +2,6 @@
 
 #include <cstddef>
 #include <cstring>
-#include <random>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -10,18 +9,12 @@
 #include "gtest/gtest.h"
 
 #include "hora/kernels/cpu_features.h"
+#include "support/random_bytes.h"
 
 namespace hora {
 namespace {
 
 std::span<const std::byte> Bytes(std::string_view text) { return std::as_bytes(std::span(text)); }
-
-std::vector<std::byte> RandomBytes(std::size_t count) {
-  std::mt19937 random(7);
-  std::vector<std::byte> bytes(count);
-  for (std::byte& byte : bytes) byte = static_cast<std::byte>(random());
-  return bytes;
-}
 
 // The bitwise reference implementation.
 std::uint32_t BitByBit(std::span<const std::byte> bytes) {

@@ -22,6 +22,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/wait.h"
+#include "hora/kernels/packing/packing.h"
 #include "hora/net/acceptor.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
@@ -287,14 +288,16 @@ TEST_P(TcpTransportTest, MessagesOfEverySizeArrive) {
   for (const std::size_t size :
        {std::size_t{0}, std::size_t{1}, kMaxInlineBytes, kMaxInlineBytes + 1, kChunkBytes,
         kChunkBytes + 1, 3 * kMiB, std::size_t{kEagerCredit + 1}}) {
-    Bytes sent = RandomBytes(size, size), got(size);
-    const std::uint64_t receive = b.Receive(0, kTag, Over(got));
-    a.ExpectOk(a.Send(1, kTag, Over(sent)));
-    const Completion completion = b.Await(receive);
-    EXPECT_OK(completion.status);
-    EXPECT_EQ(completion.peer, 0);
-    EXPECT_EQ(completion.message_bytes, size);
-    EXPECT_TRUE(got == sent) << size;
+    for (Bytes sent : {RandomBytes(size, size), RandomFloatBytes(size, size)}) {
+      Bytes got(size);
+      const std::uint64_t receive = b.Receive(0, kTag, Over(got));
+      a.ExpectOk(a.Send(1, kTag, Over(sent)));
+      const Completion completion = b.Await(receive);
+      EXPECT_OK(completion.status);
+      EXPECT_EQ(completion.peer, 0);
+      EXPECT_EQ(completion.message_bytes, size);
+      EXPECT_TRUE(got == sent) << size;
+    }
   }
 }
 
@@ -319,6 +322,31 @@ TEST_P(TcpTransportTest, ZerosAreSentOnlyOnRequest) {
       EXPECT_EQ(received, total);
     } else if (!GetParam().shares_memory) {
       EXPECT_LT(received, total / 100);
+    }
+  }
+}
+
+TEST_P(TcpTransportTest, FloatsShrinkBetweenHostsUnlessZerosAreSent) {
+  for (const bool omits_zeros : {true, false}) {
+    transports_.clear();
+    addresses_.clear();
+    options_.omits_zeros = omits_zeros;
+    Start(2);
+    Port a(Rank(0), 1), b(Rank(1), 1);
+    const bool packs = omits_zeros && !GetParam().shares_memory && FastPacking() == Packing::kAll;
+    std::uint64_t before = 0;
+    const auto share_of = [&](Bytes sent) {
+      a.ExpectOk(a.SendBorrowed(1, kTag, Over(sent)));
+      EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+      a->Cancel(kTag.operation);
+      const std::uint64_t total = Rank(1).Received().at(0).bytes;
+      return static_cast<double>(total - std::exchange(before, total)) /
+             static_cast<double>(sent.size());
+    };
+    for (const std::size_t size : {kMaxInlineBytes / 4, kMiB}) {
+      EXPECT_NEAR(share_of(RandomFloatBytes(size)), packs ? 0.88 : 1, 0.01) << size;
+      EXPECT_NEAR(share_of(RandomFloatBytes(size, 1, 2)), packs ? 0.76 : 1, 0.01) << size;
+      EXPECT_EQ(share_of(RandomBytes(size)), 1) << size;
     }
   }
 }
@@ -410,12 +438,12 @@ TEST_P(TcpTransportTest, CanceledSendIsNeverDeliveredInPart) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
   Synchronize(a, 0, b, 1);
-  Bytes got(12 * kMiB), second = RandomBytes(got.size());
+  Bytes got(12 * kMiB), second = RandomFloatBytes(got.size(), 2);
   const std::uint64_t receive = b.Receive(0, kTag, Over(got));
   {
     // Rank 1 does not read, so the socket fills in the middle of a chunk.
     const Transport::PollingScope polls_0(&Rank(0)), polls_1(&Rank(1));
-    Bytes first(got.size(), std::byte{1});
+    Bytes first = RandomFloatBytes(got.size(), 1);
     const std::uint64_t send = a.Send(1, kTag, Over(first));
     for (int i = 0; i < 8; ++i) Rank(0).Progress();
     ASSERT_FALSE(a.IsDone(send));
@@ -433,7 +461,7 @@ TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
   Synchronize(a, 0, b, 1);
-  Bytes sent = RandomBytes(12 * kMiB), got(sent.size());
+  Bytes sent = RandomFloatBytes(12 * kMiB), got(sent.size());
   const std::uint64_t receive = b.Receive(0, kTag, Over(got));
   {
     const Transport::PollingScope polls_1(&Rank(1));
@@ -455,11 +483,8 @@ TEST_P(TcpTransportTest, CanceledReceiveFreesItsMemoryAndLosesNoMessage) {
   EXPECT_TRUE(got == Bytes(got.size()));
 }
 
-// These tests pause a thread of rank 0 while it copies a chunk for rank 1.
-class PausedTransferTest : public TcpTransportTest {
- protected:
-  PausedTransferTest() { options_.omits_zeros = false; }
-};
+// These tests pause a thread while it packs or unpacks a chunk from rank 0 for rank 1.
+class PausedTransferTest : public TcpTransportTest {};
 
 // CTest label: tsan-ci
 INSTANTIATE_TEST_SUITE_P(Settings, PausedTransferTest,
@@ -474,7 +499,7 @@ TEST_P(PausedTransferTest, HoldsUpOnlyItsConnectionAndItsCancellation) {
   Start(3);
   Port a(Rank(0), 1), b(Rank(1), 1), c(Rank(2), 1);
   Synchronize(a, 0, b, 1);
-  Bytes paused = RandomBytes(kChunkBytes, 1), other = RandomBytes(3 * kMiB, 2);
+  Bytes paused = RandomFloatBytes(kChunkBytes, 1), other = RandomFloatBytes(3 * kMiB, 2);
   PausedPage page(paused.data());
   const std::jthread sender([&] {
     a->Send(1, kTag, Over(paused), /*id=*/0);
@@ -492,12 +517,37 @@ TEST_P(PausedTransferTest, HoldsUpOnlyItsConnectionAndItsCancellation) {
 }
 
 // CTest label: tsan-ci
+TEST_P(PausedTransferTest, UnpackingHoldsUpOnlyItsConnectionAndItsCancellation) {
+  // The chunk of zeros arrives with its header, and the other one in a read of its own.
+  for (Bytes sent : {Bytes(kChunkBytes), RandomFloatBytes(kChunkBytes)}) {
+    transports_.clear();
+    addresses_.clear();
+    Start(3);
+    Port a(Rank(0), 1), b(Rank(1), 1), c(Rank(2), 1);
+    Synchronize(a, 0, b, 1);
+    Synchronize(c, 2, b, 1);
+    Bytes paused(sent.size()), other = RandomFloatBytes(kMiB, 2);
+    PausedPage page(paused.data());
+    b.Receive(0, kTag, Over(paused));
+    a.ExpectOk(a.Send(1, kTag, Over(sent)));
+    ASSERT_TRUE(page.AwaitThread());
+
+    c.Send(1, kOtherTag, Over(other));
+    const std::uint64_t receive = b.Receive(2, kOtherTag);
+    EXPECT_TRUE(Eventually([&] { return !Rank(1).Progress() && b.IsDone(receive); }));
+    EXPECT_TRUE(b.Await(receive).payload == other);
+    EXPECT_TRUE(page.IsAwaitedBy([&] { b->Cancel(kTag.operation); }));
+    EXPECT_TRUE(b.AwaitPayload(0, kTag) == sent);
+  }
+}
+
+// CTest label: tsan-ci
 TEST_P(PausedTransferTest, FlushedMessageOutlastsItsEndpoint) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1), other_b(Rank(1), 2);
   std::optional<Port> other_a(std::in_place, Rank(0), 2);
   Synchronize(a, 0, b, 1);
-  Bytes paused = RandomBytes(kMaxInlineBytes + 1), last = RandomBytes(100);
+  Bytes paused = RandomFloatBytes(kMaxInlineBytes + 1), last = RandomBytes(100);
   PausedPage page(paused.data());
   const std::jthread sender([&] {
     a->Send(1, kTag, Over(paused), /*id=*/0);
@@ -523,7 +573,7 @@ TEST_P(PausedTransferTest, SmallMessageOvertakesTheChunksOnTheStripes) {
     WriteFrame(channels.back(), {.kind = Kind::kChunk, .length = 1, .message = stripe}, Bytes(1));
     port.ExpectOk(port.Receive(1, kTag));
   }
-  Bytes large = RandomBytes(4 * kMiB), small = RandomBytes(100);
+  Bytes large = RandomFloatBytes(4 * kMiB), small = RandomBytes(100);
   {
     PausedPage page(large.data());
     const std::jthread sender([&] {
@@ -560,7 +610,7 @@ TEST_P(TcpTransportTest, TransferSurvivesAnOutageOfItsConnections) {
   options_.silence_warning = milliseconds(400);  // determines how often the connections are checked
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
-  Bytes sent = RandomBytes(6 * kMiB);
+  Bytes sent = RandomMixedBytes(6 * kMiB, 1);
   for (const bool has_outage : {false, true}) {
     const std::uint64_t receive = b.Receive(0, kTag);
     if (has_outage) DropPackets(/*includes_listeners=*/false);
@@ -929,6 +979,55 @@ TEST_P(TcpTransportTest, ResetInsideAChunkResendsItsBorrowedAndCopiedSegments) {
   WriteFrame(second, {.kind = Kind::kGoodbye});
 }
 
+Bytes Packed(Bytes bytes) {
+  ByteStream stream = Over(bytes);
+  Bytes packed(bytes.size());
+  packed.resize(PackBytes(stream, packed, Packing::kAll).value());
+  return packed;
+}
+
+// CTest label: tsan-ci
+TEST_P(TcpTransportTest, PackedChunkThatAResetInterruptsIsReceivedAgain) {
+  Listen(2);
+  Rank(0).Begin(5, addresses_);
+  std::optional<Channel> first = ConnectAsRank1();
+  Port port(Rank(0), 1);
+  const Bytes sent = RandomFloatBytes(30'000), packed = Packed(sent);
+  WriteFrame(*first,
+             {.kind = Kind::kEager, .context = 1, .message = 1, .value = sent.size(), .tag = kTag});
+  // One record carries a marker, the header and the start of the payload.
+  const FrameHeader header = EncodeTransportFrame(ChunkFrame(1, 0, sent.size(), packed.size()));
+  Bytes start(header.begin(), header.end());
+  start.insert(start.end(), packed.begin(), packed.begin() + 1000);
+  WriteFrame(*first, {.kind = Kind::kInline, .context = 1, .message = 2, .tag = kOtherTag}, start);
+  port.ExpectOk(port.Receive(1, kOtherTag));
+  first->ResetOnClose();
+  first.reset();
+
+  Channel second = ResumeAsRank1(0);
+  const FrameHeader resume =
+      EncodeTransportFrame({.kind = Kind::kResume, .value = 3 * kFrameHeaderBytes});
+  EXPECT_TRUE(std::ranges::equal(ReadExactly(second, kFrameHeaderBytes), resume));
+  ASSERT_EQ(second.Write(packed).value(), packed.size());
+  WriteFrame(second, {.kind = Kind::kGoodbye});
+  EXPECT_TRUE(port.AwaitPayload(1, kTag) == sent);
+}
+
+TEST_P(TcpTransportTest, InvalidPackedChunkFailsThePeer) {
+  Start(2);
+  Channel channel = ConnectAsRank1();
+  Port port(Rank(0), 1);
+  constexpr std::size_t kBytes = 30'000;
+  Bytes packed = Packed(RandomFloatBytes(kBytes));
+  packed.pop_back();
+  WriteFrame(channel,
+             {.kind = Kind::kEager, .context = 1, .message = 1, .value = kBytes, .tag = kTag});
+  WriteFrame(channel, ChunkFrame(1, 0, kBytes, packed.size()), packed);
+  const Status status = port.Await(port.Receive(1, kTag)).status;
+  EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
+  EXPECT_NE(status.message().find("invalid packed bytes"), std::string::npos) << status.message();
+}
+
 // Returns the low watermark of the socket of this process that is connected to `channel`.
 int LowWatermarkAtPeerOf(const Channel& channel) {
   int bytes = 0;
@@ -1049,7 +1148,7 @@ TEST_P(TcpTransportTest, CopyForRepairsStaysSmallInAOneWayStream) {
   Start(2);
   Port a(Rank(0), 1), b(Rank(1), 1);
   for (const std::size_t size : {kMaxInlineBytes / 4, kChunkBytes}) {
-    Bytes sent = RandomBytes(size), got(size);
+    Bytes sent = RandomFloatBytes(size), got(size);
     const std::size_t before = allocated();
     for (std::size_t total = 0; total < 48 * kMiB; total += size) {
       const std::uint64_t receive = b.Receive(0, kTag, Over(got));
@@ -1104,8 +1203,8 @@ TEST_P(TcpTransportTest, InvalidFrameFailsThePeer) {
       {{.kind = Kind::kEager, .message = 2, .value = 9 * kMiB}, "more bytes than its credit"},
       {{.kind = Kind::kChunk, .length = 1, .message = 2}, "an unknown message"},
       {{.kind = Kind::kChunk, .length = 2, .message = 1, .value = 9 * kMiB - 1}, "bytes that its"},
-      {ChunkFrame(1, 0, ZeroBlocks(256, {0b10})), "a size that is out of range"},
-      {ChunkFrame(1, 9 * kMiB - 255, ZeroBlocks(256, {0b1})), "bytes that its"},
+      {ChunkFrame(1, 0, 256, /*packed_bytes=*/256), "a size that is out of range"},
+      {ChunkFrame(1, 9 * kMiB - 255, 256, /*packed_bytes=*/2), "bytes that its"},
       {{.kind = Kind::kSharedChunk, .length = 1, .message = 1, .tag = kTag}, "a nonzero unused"},
       {{.kind = Kind::kSharedChunk, .length = 1, .message = 1}, "a slot that holds no chunk"},
       {{.kind = Kind::kAcknowledge, .value = kMiB}, "a position that is out of range"},
@@ -1451,7 +1550,7 @@ void SendCorruptedMessage(Channel& channel, std::uint64_t number, const Bytes& p
                        .message = number,
                        .value = payload.size(),
                        .tag = kTag});
-  WriteFrame(channel, ChunkFrame(number, 0, ZeroBlocks(payload.size())));
+  WriteFrame(channel, ChunkFrame(number, 0, payload.size()));
   WriteCorrupted(channel, payload);
 }
 
@@ -1521,7 +1620,9 @@ void ExchangeRandomMessages(TcpTransport& transport, int rank, int size, std::ui
       const std::size_t bytes = plan() % (std::size_t{1} << plan() % 23);
       const MessageTag tag{.operation = operation + (plan() % 4 == 0), .step = step};
       if (rank != from && rank != to) continue;
-      const auto make_content = step % 2 == 0 ? RandomBytes : RandomBytesWithZeros;
+      const auto make_content = step % 4 == 0   ? RandomBytes
+                                : step % 4 == 1 ? RandomBytesWithZeros
+                                                : RandomMixedBytes;
       Bytes content = make_content(bytes, seed + operation * 100 + step);
       Bytes& buffer = buffers.emplace_back(rank == from ? content : Bytes(bytes, std::byte{0xff}));
       const ByteStream stream = InSegments(buffer, own, std::size_t{64} << own() % 16);

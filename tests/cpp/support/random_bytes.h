@@ -2,6 +2,7 @@
 #pragma once
 
 #include <algorithm>
+#include <bit>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -32,6 +33,40 @@ inline std::vector<std::byte> RandomBytesWithZeros(std::size_t count, std::uint6
     const std::size_t zeros = std::min<std::size_t>(count - at, random() % longest_zeros);
     std::memset(bytes.data() + at, 0, zeros);
     at += zeros;
+  }
+  return bytes;
+}
+
+// Returns numbers whose exponents vary like those of a gradient, so that they shrink when they are
+// packed. `element_bytes` is 4 for float32, or 2 for bfloat16.
+inline std::vector<std::byte> RandomFloatBytes(std::size_t count, std::uint64_t seed = 1,
+                                               std::size_t element_bytes = 4) {
+  std::vector<std::byte> bytes = RandomBytes(count, seed);
+  for (std::size_t at = element_bytes - 1; at < count; at += element_bytes) {
+    const int smaller = std::countr_zero(std::to_integer<unsigned>(bytes[at]) | 0x80u);
+    bytes[at] = (bytes[at] & std::byte{0x80}) | static_cast<std::byte>(0x3c - smaller);
+  }
+  return bytes;
+}
+
+// Returns sections of all lengths, each of which packs in another way or not at all.
+inline std::vector<std::byte> RandomMixedBytes(std::size_t count, std::uint64_t seed) {
+  std::vector<std::byte> bytes;
+  Random random(~seed);
+  while (bytes.size() < count) {
+    const std::size_t longest = std::size_t{256} << random() % 12;
+    const std::size_t size = std::min<std::size_t>(count - bytes.size(), 1 + random() % longest);
+    const std::uint64_t kind = random() % 6;
+    std::vector<std::byte> section = kind == 0   ? RandomBytes(size, random())
+                                     : kind == 1 ? RandomBytesWithZeros(size, random())
+                                     : kind == 2 ? RandomFloatBytes(size, random(), 2)
+                                                 : RandomFloatBytes(size, random());
+    // The low bytes of a gradient under autocast are zero, and those of a sum are partly zero.
+    for (std::size_t at = 0; kind >= 4 && at + 1 < size; at += 4) {
+      if (kind == 4 || section[at + 1] < std::byte{160}) section[at + 1] = std::byte{0};
+      section[at] = std::byte{0};
+    }
+    bytes.insert(bytes.end(), section.begin(), section.end());
   }
   return bytes;
 }

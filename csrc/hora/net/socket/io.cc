@@ -12,6 +12,19 @@
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 
+#if defined(__SANITIZE_THREAD__)
+#define HORA_HAS_THREAD_SANITIZER
+#elif defined(__has_feature)
+#if __has_feature(thread_sanitizer)
+#define HORA_HAS_THREAD_SANITIZER
+#endif
+#endif
+
+#if defined(HORA_HAS_THREAD_SANITIZER)
+// GCC declares this function of the sanitizer's runtime as a built-in, and no header has it.
+extern "C" void __tsan_read_range(void* address, long bytes);
+#endif
+
 namespace hora {
 namespace {
 
@@ -31,9 +44,20 @@ Result<std::size_t> Transfer(Call call, std::span<const iovec> buffers) {
                   .WithReason(reason));
 }
 
+// ThreadSanitizer records the reads of sendmsg when the call returns, and may then report a race
+// with the handling of the peer's reply. Its option intercept_send=0 turns those records off, and
+// this function makes them before the call instead. The kernel may take fewer bytes, but the caller
+// must keep all of them unchanged until it knows how many.
+void RecordReads([[maybe_unused]] std::span<const iovec> buffers) {
+#if defined(HORA_HAS_THREAD_SANITIZER)
+  for (const iovec& buffer : buffers) __tsan_read_range(buffer.iov_base, buffer.iov_len);
+#endif
+}
+
 }  // namespace
 
 Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers, bool continues) {
+  RecordReads(buffers);
   const int flags = MSG_NOSIGNAL | MSG_DONTWAIT | (continues ? MSG_MORE : 0);
   return Transfer([=](const msghdr& message) { return sendmsg(fd, &message, flags); }, buffers);
 }

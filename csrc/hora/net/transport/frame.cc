@@ -33,7 +33,7 @@ TransportFrame UsedFields(const TransportFrame& frame) {
     case kSharedChunk:
     case kChunk:
       if (frame.kind == kSharedChunk) used.slot = frame.slot;
-      if (frame.kind == kChunk) used.tag = frame.tag;
+      if (frame.kind == kChunk) used.tag.operation = PackedBytesOf(frame);
       used.length = frame.length;
       used.value = frame.value;
       [[fallthrough]];
@@ -59,7 +59,7 @@ bool HasValidSizes(const TransportFrame& frame) {
     case kChunk:
     case kSharedChunk:
       return frame.length > 0 && frame.length <= kChunkBytes && frame.slot < kOutboxSlots &&
-             frame.value <= kMaxMessageBytes && ZeroBlocksOf(frame).is_valid();
+             frame.value <= kMaxMessageBytes && PackedBytesOf(frame) < frame.length;
     case kOffer:
       return frame.value <= kMaxMessageBytes;
     default:
@@ -69,17 +69,13 @@ bool HasValidSizes(const TransportFrame& frame) {
 
 }  // namespace
 
-TransportFrame ChunkFrame(std::uint64_t message, std::size_t offset, const ZeroBlocks& zeros) {
-  const ZeroBlocks::Mask& mask = zeros.mask();
+TransportFrame ChunkFrame(std::uint64_t message, std::size_t offset, std::size_t bytes,
+                          std::size_t packed_bytes) {
   return {.kind = TransportFrame::Kind::kChunk,
-          .length = static_cast<std::uint32_t>(zeros.chunk_bytes()),
+          .length = static_cast<std::uint32_t>(bytes),
           .message = message,
           .value = offset,
-          .tag = {mask[0], mask[1], mask[2]}};
-}
-
-ZeroBlocks ZeroBlocksOf(const TransportFrame& chunk) {
-  return ZeroBlocks(chunk.length, {chunk.tag.operation, chunk.tag.signature, chunk.tag.step});
+          .tag = {.operation = packed_bytes}};
 }
 
 FrameHeader EncodeTransportFrame(const TransportFrame& frame) {

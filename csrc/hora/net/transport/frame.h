@@ -8,7 +8,6 @@
 
 #include "hora/base/result.h"
 #include "hora/net/transport/transport.h"
-#include "hora/net/transport/zero_blocks.h"
 
 namespace hora {
 
@@ -37,7 +36,7 @@ struct TransportFrame {
     kEager,       // the payload follows in chunks
     kOffer,       // uses no credit; the payload follows in chunks after kReady
     // These carry `length` bytes of `message`, from the offset `value`.
-    kChunk,        // the bytes follow the header, except for the ZeroBlocks that `tag` encodes
+    kChunk,        // the bytes follow the header, or PackedBytesOf(frame) in their place
     kSharedChunk,  // the bytes are in `slot` of the sender's outbox
     kWithdraw,     // the sender has canceled `message`
     kReady,        // the receiver wants the payload of the offered `message`
@@ -69,9 +68,11 @@ struct TransportFrame {
 
 using FrameHeader = std::array<std::byte, kFrameHeaderBytes>;
 
-// Returns the kChunk frame for the bytes of `message` that begin at `offset`.
-TransportFrame ChunkFrame(std::uint64_t message, std::size_t offset, const ZeroBlocks& zeros);
-ZeroBlocks ZeroBlocksOf(const TransportFrame& chunk);
+// Returns the kChunk frame for `bytes` bytes of `message` that begin at `offset`. `packed_bytes` is
+// the size of their packed form, which must be shorter, or zero if they follow unchanged.
+TransportFrame ChunkFrame(std::uint64_t message, std::size_t offset, std::size_t bytes,
+                          std::size_t packed_bytes = 0);
+inline std::uint64_t PackedBytesOf(const TransportFrame& chunk) { return chunk.tag.operation; }
 
 FrameHeader EncodeTransportFrame(const TransportFrame& frame);
 // Checks everything that does not depend on earlier frames. Errors are those of InvalidFrame.

@@ -35,6 +35,13 @@ constexpr std::size_t kMinLowWatermarkBytes = 8u << 10;
 constexpr std::uint64_t kSharedAcknowledgmentBytes = 32u << 10;
 constexpr std::uint64_t kSeparateAcknowledgmentBytes = 3 * kChunkBytes;
 
+ByteStream RangeOfStream(ByteStream& stream, std::size_t offset, std::size_t bytes) {
+  std::vector<std::span<std::byte>> segments;
+  stream.ForEachSegment(offset, bytes,
+                        [&](std::span<std::byte> each) { segments.push_back(each); });
+  return ByteStream(std::move(segments));
+}
+
 }  // namespace
 
 void FrameConnection::Attach(Channel channel, bool resumes) {
@@ -93,14 +100,46 @@ bool FrameConnection::can_write() const {
 }
 
 bool FrameConnection::is_bulk() const {
+  if (packs_chunk()) return chunk_.bytes >= kMinDirectBytes;
+  if (can_unpack() && payload_.chunk.length >= kMinDirectBytes) return true;
   return (can_read() && reads_payload()) || (can_write() && log_.unsent() >= kMinDirectBytes);
 }
 
+// The header of a chunk has its packed size, and other threads may append to the log during a
+// transfer. The chunk therefore enters the log under the lock, between its packing and its write.
 void FrameConnection::BeginTransfer() {
-  BeginWriting();
-  BeginReading();
+  has_just_packed_ = packs_chunk();
+  if (has_just_packed_) {
+    BeginPacking();
+  } else {
+    BeginWriting();
+    BeginReading();
+  }
   is_transferring_ = true;
   io_.Add();
+}
+
+void FrameConnection::BeginPacking() {
+  if (!packing_->block) packing_->block = pool_.Take(chunk_.bytes);
+}
+
+void FrameConnection::Pack() {
+  if (std::exchange(packing_->is_done, true)) return;
+  FixedBuffer& block = *packing_->block;
+  ByteStream& from = packing_->from;
+  block.Add(PackPayload(from, block.Room().first(from.size()), packing_->packing));
+}
+
+void FrameConnection::EndPacking() {
+  FixedBuffer block = std::move(*packing_->block);
+  packing_.reset();
+  if (block.empty()) {
+    pool_.Return(std::move(block));
+    return LogUnchangedChunk();
+  }
+  chunk_.payload_bytes = block.held().size();
+  Append(ChunkFrame(chunk_.message->number, chunk_.offset, chunk_.bytes, chunk_.payload_bytes));
+  log_.AppendBlock(std::move(block));
 }
 
 void FrameConnection::BeginWriting() {
@@ -114,41 +153,72 @@ void FrameConnection::BeginWriting() {
 
 void FrameConnection::BeginReading() {
   reading_ = {.is_due = can_read()};
+  const TransportFrame& chunk = payload_.chunk;
+  const bool reads_bytes = reading_.is_due && reads_payload() && payload_.left > 0;
+  if (payload_.packed && payload_.is_wanted() && (reads_bytes || can_unpack())) {
+    reading_.unpacks_into = RangeOfStream(payload_.message->into, chunk.value, chunk.length);
+    ClaimMessage(chunk.value + chunk.length);
+  }
   if (!reading_.is_due) return;
   reading_.into = in_.Room();
-  reading_.expects_headers = !reads_payload() || payload_.left == 0;
+  reading_.expects_headers = !reads_bytes;
   if (reading_.expects_headers) return;
+  if (payload_.packed) {
+    reading_.into = payload_.packed->Room().first(payload_.left);
+    reading_.is_buffered = false;
+    return;
+  }
   const std::size_t buffered =
       payload_.is_wanted() ? payload_.BytesBeforeLongSegment() : payload_.left;
   if (buffered > 0) {
     reading_.into = reading_.into.first(std::min(reading_.into.size(), buffered));
     return;
   }
-  IncomingMessage& message = *payload_.message;
-  const std::size_t offset = payload_.offset + payload_.run.offset;
-  reading_.into = message.into.FirstSegment(offset, payload_.run.bytes);
-  reading_.owner = &message;
-  // Another thread may redirect the message between Transfer and EndTransfer.
-  message.Extend(offset + reading_.into.size());
-  message.writers.Add();
+  reading_.into = payload_.message->into.FirstSegment(payload_.position(), payload_.left);
+  reading_.is_buffered = false;
+  ClaimMessage(payload_.position() + reading_.into.size());
+}
+
+// Another thread may redirect the message between Transfer and EndTransfer, so the extent must
+// already include the bytes up to `end`.
+void FrameConnection::ClaimMessage(std::size_t end) {
+  reading_.owner = payload_.message.get();
+  reading_.owner->Extend(end);
+  reading_.owner->writers.Add();
 }
 
 std::size_t FrameConnection::Transfer() noexcept {
+  if (has_just_packed_) {
+    Pack();
+    io_.Done();
+    return 1;
+  }
   MakeCopies();
   if (writing_.is_due) {
     writing_.is_flushed = Write();
     // Reading reports the failure, after the frames that the peer sent before it.
     if (!writing_.is_flushed) shutdown(channel_->fd(), SHUT_RDWR);
   }
-  // A long record after a header is its payload, which can then go directly to its destination.
-  if (reading_.is_due) {
-    reading_.bytes =
-        channel_->Read(reading_.into, /*stops_at_long_record=*/reading_.expects_headers);
-  }
-  const std::size_t bytes = writing_.bytes + reading_.bytes.value_or(0);
+  ReadAndUnpack();
+  const std::size_t bytes =
+      std::max<std::size_t>(writing_.bytes + reading_.bytes.value_or(0), reading_.is_valid ? 1 : 0);
   if (reading_.owner != nullptr) reading_.owner->writers.Done();
   io_.Done();
   return bytes;
+}
+
+void FrameConnection::ReadAndUnpack() {
+  if (reading_.is_due) {
+    // A long record after a header is its payload, which can then go directly to its destination.
+    reading_.bytes =
+        channel_->Read(reading_.into, /*stops_at_long_record=*/reading_.expects_headers);
+    if (reading_.bytes.value_or(0) < reading_.into.size() || channel_->UnverifiedBytes() > 0)
+      return;
+  }
+  if (reading_.unpacks_into.empty()) return;
+  // The bytes of this read follow those that the buffer holds.
+  const std::span<const std::byte> packed(payload_.packed->held().data(), payload_.size());
+  reading_.is_valid = UnpackBytes(packed, reading_.unpacks_into);
 }
 
 void FrameConnection::MakeCopies() {
@@ -173,8 +243,13 @@ Result<bool> FrameConnection::Write() {
 void FrameConnection::EndTransfer() {
   if (!std::exchange(is_transferring_, false)) return;
   io_.Wait();
+  if (has_just_packed_) {
+    if (packs_chunk()) EndPacking();  // unless CopyBorrowed has done that
+    return;
+  }
   if (writing_.is_due) EndWriting();
   if (reading_.is_due) EndReading();
+  if (reading_.is_valid) payload_.is_valid = reading_.is_valid;
 }
 
 void FrameConnection::EndWriting() {
@@ -204,20 +279,28 @@ void FrameConnection::EndReading() {
     }
     return;
   }
-  if (reading_.owner == nullptr) {
+  if (reading_.is_buffered) {
     in_.Add(*got);
   } else {
-    SkipPayload(*got);
+    AddToPayload(*got);
   }
   has_received_ |= *got > 0;
   is_readable_ = *got == reading_.into.size() || channel_->HasUnread();
 }
 
-// The copies wait for Transfer, which needs no lock.
-void FrameConnection::AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros) {
+void FrameConnection::AppendChunk(OutgoingChunk chunk, Packing packing) {
   AcknowledgeIfDue(/*is_eager=*/true);
-  OutgoingMessage& message = *chunk.message;
-  Append(ChunkFrame(message.number, chunk.offset, zeros));
+  chunk_ = std::move(chunk);
+  if (packing == Packing::kNone) return LogUnchangedChunk();
+  packing_ = {.packing = packing,
+              .from = RangeOfStream(chunk_.message->bytes, chunk_.offset, chunk_.bytes)};
+}
+
+// The copies wait for Transfer, which needs no lock.
+void FrameConnection::LogUnchangedChunk() {
+  OutgoingMessage& message = *chunk_.message;
+  chunk_.payload_bytes = chunk_.bytes;
+  Append(ChunkFrame(message.number, chunk_.offset, chunk_.bytes));
   // Consecutive segments that are not borrowed share one space in the log.
   std::size_t first_copy = copies_.size(), copied_bytes = 0;
   const auto append_copies = [&] {
@@ -228,17 +311,17 @@ void FrameConnection::AppendChunk(OutgoingChunk chunk, const ZeroBlocks& zeros) 
       to += copies_[first_copy].from.size();
     }
   };
-  zeros.ForEachSentSegment(message.bytes, chunk.offset, [&](std::span<const std::byte> segment) {
-    if (message.may_borrow && borrows_ && segment.size() >= kMinDirectBytes) {
-      append_copies();
-      log_.AppendBorrowed(segment, message.context->id, message.tag.operation);
-    } else {
-      copies_.push_back({.from = segment});
-      copied_bytes += segment.size();
-    }
-  });
+  message.bytes.ForEachSegment(
+      chunk_.offset, chunk_.bytes, [&](std::span<const std::byte> segment) {
+        if (message.may_borrow && borrows_ && segment.size() >= kMinDirectBytes) {
+          append_copies();
+          log_.AppendBorrowed(segment, message.context->id, message.tag.operation);
+        } else {
+          copies_.push_back({.from = segment});
+          copied_bytes += segment.size();
+        }
+      });
   append_copies();
-  chunk_ = std::move(chunk);
 }
 
 // A call that ends normally has sent all of its bytes, so it waits for no transfer.
@@ -247,6 +330,11 @@ void FrameConnection::CopyBorrowed(const TransportContext& context,
   const bool sends_chunk = has_chunk() && chunk_.message->BelongsTo(context, operation);
   if (sends_chunk || log_.HasUnsentBorrowed(context.id, operation)) {
     io_.Wait();
+    if (sends_chunk && packs_chunk()) {
+      BeginPacking();
+      Pack();
+      EndPacking();
+    }
     MakeCopies();
   }
   log_.CopyBorrowed(context.id, operation);
@@ -283,56 +371,60 @@ void FrameConnection::DropHeader() {
 }
 
 void FrameConnection::Payload::Restart() {
-  run = zeros.NextSent(0);
-  left = zeros.payload_bytes();
+  if (packed) packed->Drop(packed->held().size());
+  left = size();
+  is_verified = false;
+  is_valid.reset();
 }
 
 std::size_t FrameConnection::Payload::BytesBeforeLongSegment() const {
   std::size_t bytes = 0;
-  for (ZeroBlocks::Run next = run; bytes < std::min(left, kFrameBufferBytes);) {
-    const std::size_t segment = message->into.FirstSegment(offset + next.offset, next.bytes).size();
+  while (bytes < std::min(left, kFrameBufferBytes)) {
+    const std::size_t segment = message->into.FirstSegment(position() + bytes, left - bytes).size();
     if (segment >= std::min(kMinDirectBytes, left)) break;
     bytes += segment;
-    next = {next.offset + segment, next.bytes - segment};
-    if (next.bytes == 0) next = zeros.NextSent(next.offset);
   }
   return bytes;
 }
 
 void FrameConnection::ExpectPayload(std::shared_ptr<IncomingMessage> message,
                                     const TransportFrame& chunk) {
-  payload_ = {.message = std::move(message), .offset = chunk.value, .zeros = ZeroBlocksOf(chunk)};
+  payload_ = {.message = std::move(message), .chunk = chunk};
+  if (PackedBytesOf(chunk) > 0) payload_.packed = pool_.Take(PackedBytesOf(chunk));
   payload_.Restart();
 }
 
-// Requires bytes <= payload_.run.bytes.
-void FrameConnection::SkipPayload(std::size_t bytes) {
-  if (bytes == 0) return;
-  ZeroBlocks::Run& run = payload_.run;
-  run = {run.offset + bytes, run.bytes - bytes};
+// Counts bytes that have been written to their destination.
+void FrameConnection::AddToPayload(std::size_t bytes) {
   payload_.left -= bytes;
-  if (payload_.message != nullptr) payload_.message->Extend(payload_.offset + run.offset);
-  if (run.bytes == 0) run = payload_.zeros.NextSent(run.offset);
+  if (payload_.packed) {
+    payload_.packed->Add(bytes);
+  } else if (payload_.message != nullptr) {
+    payload_.message->Extend(payload_.position());
+  }
 }
 
-void FrameConnection::AdvancePayload(MessageReceiver& receiver) {
-  if (!reads_payload()) return;
-  while (payload_.left > 0 && !in_.empty()) {
-    const auto buffered = in_.held().first(std::min(in_.held().size(), payload_.run.bytes));
-    if (payload_.is_wanted()) {
-      payload_.message->into.Scatter(payload_.offset + payload_.run.offset, buffered);
+Status FrameConnection::AdvancePayload(MessageReceiver& receiver) {
+  if (!reads_payload()) return Status::Ok();
+  const auto buffered = in_.held().first(std::min(in_.held().size(), payload_.left));
+  if (!buffered.empty()) {
+    if (payload_.packed) {
+      std::ranges::copy(buffered, payload_.packed->Room().begin());
+    } else if (payload_.is_wanted()) {
+      payload_.message->into.Scatter(payload_.position(), buffered);
     }
-    SkipPayload(buffered.size());
+    AddToPayload(buffered.size());
     in_.Drop(buffered.size());
   }
-  if (payload_.left > 0 || channel_->UnverifiedBytes() > in_.held().size()) return;
-  const Payload done = std::exchange(payload_, {});
-  const std::size_t payload_bytes = done.zeros.payload_bytes();
-  processed_ += payload_bytes;
-  if (!done.is_wanted()) return;
-  done.zeros.Restore(done.message->into, done.offset);
-  done.message->Extend(done.offset + done.zeros.chunk_bytes());
-  receiver.EndChunk(*done.message, done.zeros.chunk_bytes(), payload_bytes);
+  if (payload_.left > 0 || channel_->UnverifiedBytes() > in_.held().size()) return Status::Ok();
+  payload_.is_verified = true;
+  if (payload_.is_valid == false) return InvalidFrame(payload_.chunk, "invalid packed bytes");
+  if (payload_.packed && payload_.is_wanted() && !payload_.is_valid) return Status::Ok();
+  Payload done = std::exchange(payload_, {});
+  processed_ += done.size();
+  if (done.is_wanted()) receiver.EndChunk(*done.message, done.chunk.length, done.size());
+  if (done.packed) pool_.Return(std::move(*done.packed));
+  return Status::Ok();
 }
 
 // The peer has the whole payload in its log, so it sends the rest without waiting for this end.

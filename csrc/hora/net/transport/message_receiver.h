@@ -71,7 +71,7 @@ class MessageReceiver {
   Status Announce(const TransportFrame& frame);
   // Returns the message to which a chunk or an inline payload belongs, or null if it was dropped.
   Result<std::shared_ptr<IncomingMessage>> BeginChunk(const TransportFrame& frame);
-  // `payload_bytes` excludes the omitted zeros, which would make the link look faster than it is.
+  // `payload_bytes` is the size on the wire. The unpacked `bytes` would overstate the link's rate.
   void EndChunk(IncomingMessage& message, std::size_t bytes, std::size_t payload_bytes);
   Status Withdraw(const TransportFrame& frame);
 

@@ -6,6 +6,41 @@
 #include "hora/net/transport/link_meter.h"
 
 namespace hora {
+namespace {
+
+// Shorter payloads share a packet or two, so their packing would only add latency.
+constexpr std::size_t kMinPayloadBytesForZeros = 256;
+constexpr std::size_t kMinPayloadBytesForAll = 8u << 10;
+
+// Only the header of a chunk has room for a packed size. A message that shrinks therefore becomes a
+// kEager announcement and one chunk. Packing it replaces the copy into the log.
+void AppendWholeMessage(TransportFrame announcement, ByteStream& bytes, Packing packing,
+                        ReplayLog& out) {
+  const std::span<std::byte> space = out.Reserve(2 * kFrameHeaderBytes + bytes.size());
+  const std::size_t packed_bytes = PackPayload(bytes, space.last(bytes.size()), packing);
+  const std::span<std::byte> rest = space.subspan(kFrameHeaderBytes);
+  if (packed_bytes == 0) {
+    bytes.Gather(0, rest.first(bytes.size()));
+  } else {
+    announcement.kind = TransportFrame::Kind::kEager;
+    const TransportFrame chunk = ChunkFrame(announcement.message, 0, bytes.size(), packed_bytes);
+    std::ranges::copy(EncodeTransportFrame(chunk), rest.begin());
+  }
+  std::ranges::copy(EncodeTransportFrame(announcement), space.begin());
+  out.Commit(kFrameHeaderBytes +
+             (packed_bytes == 0 ? bytes.size() : kFrameHeaderBytes + packed_bytes));
+}
+
+}  // namespace
+
+// The saving must pay for a second header, and for the receiver's pass over the bytes.
+std::size_t PackPayload(ByteStream& payload, std::span<std::byte> space, Packing packing) {
+  const std::size_t bytes = payload.size();
+  if (bytes < kMinPayloadBytesForZeros) return 0;
+  if (bytes < kMinPayloadBytesForAll) packing = std::min(packing, Packing::kZeros);
+  const std::size_t min_saving = kFrameHeaderBytes + bytes / 64;
+  return PackBytes(payload, space.first(bytes - min_saving), packing).value_or(0);
+}
 
 void MessageSender::Post(OutgoingMessage message) {
   if (!end_.ok()) return Finish(message, end_);
@@ -20,7 +55,7 @@ void MessageSender::Finish(const OutgoingMessage& message, const Status& status)
       {.id = message.id, .peer = peer_, .status = status, .message_bytes = message.bytes.size()});
 }
 
-void MessageSender::Announce(ReplayLog& out, std::size_t max_inline_bytes) {
+void MessageSender::Announce(ReplayLog& out, std::size_t max_inline_bytes, Packing packing) {
   using enum TransportFrame::Kind;
   while (!announcing_.empty()) {
     Queue& queue = *announcing_.front();
@@ -40,7 +75,7 @@ void MessageSender::Announce(ReplayLog& out, std::size_t max_inline_bytes) {
                                       .value = size,
                                       .tag = message.tag};
     if (kind == kInline) {
-      AppendWhole(announcement, message.bytes, out);
+      AppendWholeMessage(announcement, message.bytes, packing, out);
       Finish(message, Status::Ok());
     } else {
       out.Append(announcement);
@@ -52,29 +87,6 @@ void MessageSender::Announce(ReplayLog& out, std::size_t max_inline_bytes) {
     announcing_.pop_front();
     if (!queue.unannounced.empty()) announcing_.push_back(&queue);
   }
-}
-
-// Only the header of a chunk has room for ZeroBlocks. A message with zeros therefore becomes a
-// kEager announcement and one chunk, if that is shorter.
-void MessageSender::AppendWhole(TransportFrame announcement, ByteStream& bytes,
-                                ReplayLog& out) const {
-  const ZeroBlocks zeros = FindZeros(bytes, 0, bytes.size());
-  const std::size_t payload_bytes = zeros.payload_bytes();
-  if (kFrameHeaderBytes + payload_bytes >= bytes.size()) {
-    return bytes.Gather(0, out.Append(announcement, bytes.size()));
-  }
-  announcement.kind = TransportFrame::Kind::kEager;
-  out.Append(announcement);
-  std::byte* copy = out.Append(ChunkFrame(announcement.message, 0, zeros), payload_bytes).data();
-  zeros.ForEachSentSegment(bytes, 0, [&copy](std::span<const std::byte> segment) {
-    copy = std::ranges::copy(segment, copy).out;
-  });
-}
-
-ZeroBlocks MessageSender::FindZeros(ByteStream& bytes, std::size_t offset,
-                                    std::size_t count) const {
-  const bool scans = omits_zeros_ && count >= ZeroBlocks::kMinBlockBytes;
-  return scans ? ZeroBlocks::Find(bytes, offset, count) : ZeroBlocks(count);
 }
 
 void MessageSender::StartSending(Queue& queue, MessagePtr message) {

@@ -7,8 +7,10 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <span>
 #include <unordered_map>
 
+#include "hora/kernels/packing/packing.h"
 #include "hora/net/transport/context_table.h"
 #include "hora/net/transport/frame.h"
 #include "hora/net/transport/replay_log.h"
@@ -37,7 +39,12 @@ struct OutgoingChunk {
   std::shared_ptr<OutgoingMessage> message;
   std::size_t offset = 0;
   std::size_t bytes = 0;
+  std::size_t payload_bytes = 0;  // the size on the wire, which the connection sets
 };
+
+// Packs the payload of a frame into `space`, which has the payload's size. Returns the packed size,
+// or zero if the payload should be sent unchanged.
+std::size_t PackPayload(ByteStream& payload, std::span<std::byte> space, Packing packing);
 
 // Owns the pending sends of one link. Announcements and chunks leave in order within a context, and
 // round-robin between contexts. Does no I/O: it appends withdrawals to `frames`, which must leave
@@ -45,9 +52,8 @@ struct OutgoingChunk {
 // protocol.
 class MessageSender {
  public:
-  MessageSender(int peer, bool omits_zeros, ContextTable& contexts,
-                std::deque<TransportFrame>& frames)
-      : peer_(peer), omits_zeros_(omits_zeros), contexts_(contexts), frames_(frames) {}
+  MessageSender(int peer, ContextTable& contexts, std::deque<TransportFrame>& frames)
+      : peer_(peer), contexts_(contexts), frames_(frames) {}
 
   void Post(OutgoingMessage message);
   // Cancels the sends of `operation`, or all sends of the context.
@@ -57,10 +63,8 @@ class MessageSender {
   bool has_announcements() const { return !announcing_.empty(); }
   std::size_t backlog() const { return backlog_; }  // the bytes that NextChunk can hand out
   // Appends announcements to `out`, until it has about kFrameBufferBytes to send.
-  void Announce(ReplayLog& out, std::size_t max_inline_bytes);
+  void Announce(ReplayLog& out, std::size_t max_inline_bytes, Packing packing);
   OutgoingChunk NextChunk(std::size_t max_bytes = kChunkBytes);  // requires a backlog
-  // Returns the blocks that a range of `bytes` omits when it is sent over a connection.
-  ZeroBlocks FindZeros(ByteStream& bytes, std::size_t offset, std::size_t count) const;
   void EndChunk(const OutgoingChunk& chunk);  // ignores a chunk of a canceled message
 
   Status HandleReply(const TransportFrame& frame);  // kReady or kDecline
@@ -77,12 +81,10 @@ class MessageSender {
     std::uint64_t used_credit = 0;
   };
 
-  void AppendWhole(TransportFrame announcement, ByteStream& bytes, ReplayLog& out) const;
   void StartSending(Queue& queue, MessagePtr message);
   void Finish(const OutgoingMessage& message, const Status& status);
 
   const int peer_;
-  const bool omits_zeros_;
   ContextTable& contexts_;
   std::deque<TransportFrame>& frames_;
   std::unordered_map<std::uint64_t, Queue> queues_;  // by context

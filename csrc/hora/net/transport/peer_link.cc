@@ -37,7 +37,7 @@ PeerLink::PeerLink(int peer, Plane plane, std::string address, std::size_t inter
       address_(std::move(address)),
       interfaces_(interfaces),
       resources_(resources),
-      sender_(peer, resources.settings.omits_zeros, resources.contexts, frames_),
+      sender_(peer, resources.contexts, frames_),
       receiver_(peer, plane, resources.contexts, frames_),
       stripes_(MaxConnections(plane, interfaces)),
       is_queued_(stripes_.size()),
@@ -59,8 +59,15 @@ void PeerLink::CloseContext(TransportContext& context) {
   if (context.plane != plane_) return;
   // An owner may flush its last message and close at once, while another thread has the connection.
   if (sender_.has_announcements() && is_connected()) {
-    stripes_[0].connection->EndTransfer();
+    FrameConnection& primary = *stripes_[0].connection;
+    primary.EndTransfer();
     Finish();
+    // Announcements follow the current chunk, which may have yet to be packed and written.
+    for (int step = 0; step < 2 && primary.has_chunk() && primary.can_transfer(); ++step) {
+      primary.BeginTransfer();
+      primary.Transfer();
+      Finish();
+    }
     FillConnections();
   }
   CopyBorrowed(context, std::nullopt);
@@ -110,8 +117,8 @@ void PeerLink::Prepare(std::deque<Ready>& queue) {
     if (stripe.connection == nullptr || !stripe.connection->can_transfer()) continue;
     const std::uint16_t index = KeyOf(stripe).stripe;
     if (is_queued_[index]) continue;
-    // The thread that has read a header finds the payload in its cache.
-    if (stripe.connection->reads_payload()) {
+    // The thread that has read a header, or packed a chunk, finds the payload in its cache.
+    if (stripe.connection->reads_payload() || stripe.connection->has_just_packed()) {
       queue.push_front({this, index});
     } else {
       queue.push_back({this, index});
@@ -158,7 +165,7 @@ void PeerLink::AppendFrames(FrameConnection& primary) {
     primary.Append(frames_.front());
   }
   const bool prefers_chunks = is_local() || (may_use_threads() && detector_.is_fast());
-  sender_.Announce(primary.out(), prefers_chunks ? kShortPayloadBytes : kMaxInlineBytes);
+  sender_.Announce(primary.out(), prefers_chunks ? kShortPayloadBytes : kMaxInlineBytes, packing());
 }
 
 // Also appends the other frames, so that they share a write with the header of a chunk.
@@ -172,15 +179,14 @@ void PeerLink::AssignChunks() {
   } else if (!is_local()) {
     AssignToStripes(is_primary_idle);
   } else if (is_primary_idle && !AssignSharedChunk(primary)) {
-    AssignChunk(primary, kChunkBytes);
+    primary.AppendChunk(sender_.NextChunk(), packing());
   }
 }
 
-std::size_t PeerLink::AssignChunk(FrameConnection& connection, std::size_t max_bytes) {
-  OutgoingChunk chunk = sender_.NextChunk(max_bytes);
-  const ZeroBlocks zeros = sender_.FindZeros(chunk.message->bytes, chunk.offset, chunk.bytes);
-  connection.AppendChunk(std::move(chunk), zeros);
-  return zeros.chunk_bytes();
+// No link limits the ranks of one host.
+Packing PeerLink::packing() const {
+  if (!resources_.settings.omits_zeros) return Packing::kNone;
+  return is_local() ? Packing::kZeros : FastPacking();
 }
 
 // On a link that is full, more connections only compete and reorder the chunks. They help if the
@@ -251,7 +257,7 @@ void PeerLink::AssignToStripes(bool is_primary_idle) {
     if (!stripe.takes_chunks() || !stripe.connection->is_writable() || limit == 0) continue;
     ++writing;
     if (&stripe == stripes_.data() ? !is_primary_idle : !stripe.connection->is_idle()) continue;
-    burst_bytes_ += AssignChunk(*stripe.connection, limit);
+    stripe.connection->AppendChunk(sender_.NextChunk(limit), packing());
     ++assigned_chunks_;
   }
 }
@@ -321,10 +327,12 @@ void PeerLink::Finish() {
     }
     stripe.connection->EndTransfer();
     CountBytes(stripe);
-    stripe.connection->AdvancePayload(receiver_);
     ReadFrames(stripe);
     if (stripe.connection == nullptr) continue;
-    if (const auto chunk = stripe.connection->TakeSentChunk()) sender_.EndChunk(*chunk);
+    if (const auto chunk = stripe.connection->TakeSentChunk()) {
+      burst_bytes_ += chunk->payload_bytes;
+      sender_.EndChunk(*chunk);
+    }
     stripe.connection->UpdateLowWatermark();
     UpdateEvents(stripe, stripe.connection->WantedEvents());
     is_open |= stripe.is_open();
@@ -348,6 +356,9 @@ void PeerLink::ReadFrames(Stripe& stripe) {
   FrameConnection& connection = *stripe.connection;
   if (std::exchange(stripe.is_paused, false)) connection.SetReading(true);
   while (connection.is_reading()) {
+    if (const Status status = connection.AdvancePayload(receiver_); !status.ok()) {
+      return HandleBroken(stripe, WithPeerName(address_, status));
+    }
     const auto header = connection.PeekHeader();
     if (!header) {
       if (connection.read_error().ok()) return;
@@ -376,7 +387,6 @@ void PeerLink::ReadFrames(Stripe& stripe) {
     connection.DropHeader();
     const Status status = HandleFrame(stripe, *frame);
     if (!status.ok()) return HandleBroken(stripe, WithPeerName(address_, status));
-    connection.AdvancePayload(receiver_);
   }
 }
 
@@ -392,9 +402,7 @@ Status PeerLink::HandleFrame(Stripe& stripe, const TransportFrame& frame) {
     case kInline:
       if (Status status = receiver_.Announce(frame); !status.ok() || frame.value == 0)
         return status;
-      return HandleChunk(*stripe.connection, {.kind = kChunk,
-                                              .length = static_cast<std::uint32_t>(frame.value),
-                                              .message = frame.message});
+      return HandleChunk(*stripe.connection, ChunkFrame(frame.message, 0, frame.value));
     case kEager:
     case kOffer:
       return receiver_.Announce(frame);

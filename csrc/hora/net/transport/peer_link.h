@@ -211,8 +211,7 @@ class PeerLink {
   std::size_t UsefulThreads() const;
   void AssignToStripes(bool is_primary_idle);
   void LimitChunksByRate(std::span<Stripe> carriers);
-  // Returns the size of the chunk.
-  std::size_t AssignChunk(FrameConnection& connection, std::size_t max_bytes);
+  Packing packing() const;
   bool AssignSharedChunk(FrameConnection& primary);
 
   void CountBytes(Stripe& stripe);
@@ -239,7 +238,7 @@ class PeerLink {
   bool is_peer_full_ = false;     // the peer has refused the last stripe that this end dialed
   Channel::Totals totals_;        // of all channels
   FastLinkDetector detector_;
-  std::size_t burst_bytes_ = 0;  // assigned since the backlog was last empty
+  std::size_t burst_bytes_ = 0;  // sent on the wire since the backlog was last empty
   std::size_t assigned_chunks_ = 0;
   Duration round_trip_{};
   int unprobed_chunks_ = 0;  // shared chunks since the last probe

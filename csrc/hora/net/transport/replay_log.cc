@@ -4,6 +4,8 @@
 #include <iterator>
 #include <utility>
 
+#include "hora/net/secure/channel.h"
+
 namespace hora {
 namespace {
 
@@ -26,17 +28,35 @@ void BlockPool::Return(FixedBuffer block) {
   if (blocks.size() < kMaxFreeBlocks) blocks.push_back(std::move(block));
 }
 
+std::span<std::byte> ReplayLog::Append(std::size_t bytes) {
+  const std::span<std::byte> space = Reserve(bytes);
+  Commit(bytes);
+  return space;
+}
+
 // A long payload has a block of its own. A block may become one record of the channel, and a record
 // with headers must fit into the receiver's buffer, where it waits to be verified.
-std::span<std::byte> ReplayLog::Append(std::size_t bytes) {
+std::span<std::byte> ReplayLog::Reserve(std::size_t bytes) {
   const bool fits = !blocks_.empty() && blocks_.back().copy &&
                     blocks_.back().held().size() + bytes <= kFrameBufferBytes;
   if (!fits) blocks_.push_back({.copy = pool_.Take(bytes)});
-  FixedBuffer& block = *blocks_.back().copy;
-  const std::span<std::byte> space = block.Room().first(bytes);
-  block.Add(bytes);
+  return blocks_.back().copy->Room().first(bytes);
+}
+
+void ReplayLog::Commit(std::size_t bytes) {
+  blocks_.back().copy->Add(bytes);
   end_ += bytes;
-  return space;
+}
+
+// The peer acknowledges by bytes, so short contents in blocks of their own would hold many blocks.
+void ReplayLog::AppendBlock(FixedBuffer block) {
+  const std::span<const std::byte> bytes = block.held();
+  if (bytes.size() < kLongRecordBytes) {
+    std::ranges::copy(bytes, Append(bytes.size()).begin());
+    return pool_.Return(std::move(block));
+  }
+  end_ += bytes.size();
+  blocks_.push_back({.copy = std::move(block)});
 }
 
 std::span<std::byte> ReplayLog::Append(const TransportFrame& frame, std::size_t payload_bytes) {

@@ -14,8 +14,8 @@
 
 namespace hora {
 
-// The free blocks of all logs of a transport. Returns the most recently used one first, because it
-// is probably still cached. Not thread-safe.
+// The free blocks of all connections of a transport. Returns the most recently used one first,
+// because it is probably still cached. Not thread-safe.
 class BlockPool {
  public:
   FixedBuffer Take(std::size_t bytes);  // of at most kChunkBytes
@@ -35,6 +35,12 @@ class ReplayLog {
 
   // Returns contiguous space for at most kChunkBytes, which the caller fills before it is sent.
   std::span<std::byte> Append(std::size_t bytes);
+  // Append in two steps, for a caller that learns the size while it fills the space. Commit takes a
+  // non-empty prefix of the space, and must be the next call.
+  std::span<std::byte> Reserve(std::size_t bytes);
+  void Commit(std::size_t bytes);
+  // Appends the contents of a block from the pool.
+  void AppendBlock(FixedBuffer block);
   // Appends a header, and returns the space for a payload of at most kMaxInlineBytes.
   std::span<std::byte> Append(const TransportFrame& frame, std::size_t payload_bytes = 0);
   // Appends at most kChunkBytes without a copy. They must stay valid until CopyBorrowed.

@@ -49,7 +49,7 @@ struct TcpTransportOptions {
   Duration refusal_timeout = std::chrono::seconds(5);
   StripingThresholds striping{};
   std::vector<SocketAddress> also_bind{};  // for peers that cannot reach `bind`
-  bool omits_zeros = true;  // whether this end sends no ZeroBlocks; every end accepts them
+  bool omits_zeros = true;  // whether this end packs payloads; every end unpacks them
 };
 
 // Shared memory through which the ranks of one host pass large payloads.

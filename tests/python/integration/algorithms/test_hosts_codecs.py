@@ -25,8 +25,9 @@ SCRIPT = str(Path(__file__).with_name("codec_traffic_program.py"))
 @pytest.mark.skipif(shutil.which("tc") is None, reason="iproute2 has tc")
 def test_fewer_bytes_leave_a_host(tmp_path):
     with Hosts(2, tmp_path) as network:
-        argv = ("-H", "h1:1,h2:1", "-x", "OMP_NUM_THREADS=1", "--", forked_python(), SCRIPT)
-        argv += (shutil.which("tc"), *MIN_RATIOS)
+        # The ratios compare each codec with float32 numbers that are not packed.
+        argv = ("-H", "h1:1,h2:1", "-x", "OMP_NUM_THREADS=1", "-x", "HORA_OMIT_ZEROS=0")
+        argv += ("--", forked_python(), SCRIPT, shutil.which("tc"), *MIN_RATIOS)
         code, out, err = network.run("h1", network.horarun(*argv), DEADLINE_S)
     assert code == 0, out + err
     saved = dict(re.findall(r"(\w+) saves ([\d.]+)", out))

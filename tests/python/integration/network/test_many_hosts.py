@@ -114,7 +114,7 @@ def test_every_listed_interface_carries_data(backend, variables):
         fork_ranks(network, [1, 1], variables) as ranks,
     ):
         ranks.call(dist.init_process_group, backend)
-        ranks.call(on_rank.allreduce_buckets, 8, 1 << 20)  # each host sends 32 MiB
+        ranks.call(on_rank.allreduce_random_bits, 8, 1 << 20)  # each host sends 32 MiB
         for sent in ranks.call(sent_bytes):
             assert min(sent["eth0"], sent["eth1"]) > 8 << 20, sent
 

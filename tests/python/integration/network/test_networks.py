@@ -60,7 +60,7 @@ def set_card(network, host, card, *settings):
 def bytes_of_allreduces(ranks):
     """Returns the bytes that each card of the first host sends."""
     before = ranks.call(sent_bytes)[0]
-    ranks.call(on_rank.allreduce_buckets, 2, MIB)
+    ranks.call(on_rank.allreduce_random_bits, 2, MIB)
     return {card: sent - before[card] for card, sent in ranks.call(sent_bytes)[0].items()}
 
 
@@ -76,7 +76,7 @@ def filter_input(network, host, *rules):
 def uplink_share(network, ranks):
     """Returns the bytes of an allreduce on the uplink, relative to the tensor."""
     before = network.uplink_bytes()
-    ranks.call(on_rank.allreduce_buckets, 1, MIB)
+    ranks.call(on_rank.allreduce_random_bits, 1, MIB)
     return max(b - a for a, b in zip(before, network.uplink_bytes(), strict=True)) / (4 * MIB)
 
 
@@ -280,9 +280,9 @@ def test_slow_card_gets_a_small_share():
             for card, mbit in (("eth0", 500), ("eth1", 25)):
                 limit = f"qdisc add dev {card} root tbf rate {mbit}mbit burst 32kb latency 50ms"
                 run_on(network, host, "tc", *limit.split())
-        ranks.call(on_rank.allreduce_buckets, 2, MIB)
+        ranks.call(on_rank.allreduce_random_bits, 2, MIB)
         before = ranks.call(sent_bytes)[0]
-        ranks.call(on_rank.allreduce_buckets, 4, MIB)
+        ranks.call(on_rank.allreduce_random_bits, 4, MIB)
         after = ranks.call(sent_bytes)[0]
     assert after["eth1"] - before["eth1"] < 0.15 * 16 * MIB
 

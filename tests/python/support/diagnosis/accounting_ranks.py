@@ -46,7 +46,7 @@ def allreduce(tensor: torch.Tensor, group: dist.ProcessGroup | None = None) -> N
 
 def loop(late: list[int], late_s: float = LATE_S, steps: int = STEPS, numel: int = 1) -> None:
     """Runs steps of two calls, before the first of which the ``late`` ranks pause."""
-    tensor = torch.ones(numel)  # the transport would omit large zeros
+    tensor = torch.randint(-(2**31), 2**31, (numel,), dtype=torch.int32)  # cannot be packed
     loss = torch.zeros(2)
     for _ in range(steps):
         if rank() in late:

@@ -30,9 +30,9 @@ def initialize(api):
 
 def allreduce(count=1):
     if _state["is_horovod"]:
-        hvd.allreduce_(torch.ones(count), name=f"ones.{count}")
+        hvd.allreduce_(torch.randn(count), name=f"values.{count}")
     else:
-        dist.all_reduce(torch.ones(count))
+        dist.all_reduce(torch.randn(count))
 
 
 def allreduce_repeatedly(steps, count):

@@ -24,6 +24,12 @@ def values(rank: int, count: int) -> torch.Tensor:
     return ((torch.arange(count) * 7 + rank * 13) % 1009).float()
 
 
+def random_bits(seed: int, count: int) -> torch.Tensor:
+    """Returns int32 values that the transport cannot pack, for tests that count bytes."""
+    generator = torch.Generator().manual_seed(seed)
+    return torch.randint(-(2**31), 2**31, (count,), generator=generator, dtype=torch.int32)
+
+
 def total(size: int, count: int) -> torch.Tensor:
     period = sum(values(rank, 1009) for rank in range(size))
     return period.repeat(count // 1009 + 1)[:count]
@@ -164,6 +170,15 @@ def allreduce_buckets(buckets: int, count: int) -> None:
         work.wait()
     for tensor in tensors:
         check("all_reduce", tensor, total(dist.get_world_size(), count))
+
+
+def allreduce_random_bits(buckets: int, count: int) -> None:
+    tensors = [random_bits(dist.get_rank(), count) for _ in range(buckets)]
+    for work in [dist.all_reduce(tensor, async_op=True) for tensor in tensors]:
+        work.wait()
+    expected = sum(random_bits(rank, count) for rank in range(dist.get_world_size()))
+    for tensor in tensors:
+        check("all_reduce", tensor, expected)
 
 
 def broadcast(count: int, repetitions: int = 1) -> None:

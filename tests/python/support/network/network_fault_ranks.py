@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import os
 import socket
 import threading
@@ -14,7 +15,7 @@ import torch.distributed as dist
 from hora._internal.memfd import memfd_create
 
 from support.jobs.waiting import wait_until
-from support.network.many_hosts_ranks import allreduce_buckets, check, values
+from support.network.many_hosts_ranks import allreduce_buckets, check, random_bits, values
 
 
 def set_variables(variables: dict[str, str]) -> None:
@@ -53,7 +54,7 @@ def forward_port(host: str, port: int) -> None:
 
 
 def start_allreduce(count: int) -> None:
-    dist.all_reduce(torch.ones(count), async_op=True)
+    dist.all_reduce(torch.randn(count), async_op=True)
 
 
 def reset_connections() -> int:
@@ -86,13 +87,16 @@ def allreduce_during_resets(rounds: int) -> int:
 
 
 def broadcast_while_modifying(count: int) -> None:
-    """Rank 0 keeps flipping one bit of each element while it sends them."""
-    tensor = torch.ones(count, dtype=torch.int32)
+    """Rank 0 keeps flipping one bit of each element while it sends them.
+
+    The transport reads a tensor twice only if it cannot pack it.
+    """
+    tensor = random_bits(dist.get_rank(), count)
     work = dist.broadcast(tensor, 0, async_op=True)
     while dist.get_rank() == 0 and not work.is_completed():
         tensor.bitwise_xor_(2)
     work.wait()
-    assert tensor.bitwise_or(2).eq(3).all()
+    assert torch.equal(tensor | 2, random_bits(0, count) | 2)
     allreduce_buckets(1, count)
 
 
@@ -107,9 +111,10 @@ def bits_of_sums(counts: tuple[int, ...]) -> set[bytes]:
 
 def reduce_bitwise(count: int) -> None:
     rank, size = dist.get_rank(), dist.get_world_size()
-    bitmap = torch.full((count,), 1 << rank, dtype=torch.uint8)
-    dist.all_reduce(bitmap, dist.ReduceOp.BOR)
-    assert bitmap.eq((1 << size) - 1).all()
+    bitmaps = [random_bits(each, count // 4).view(torch.uint8) for each in range(size)]
+    expected = functools.reduce(torch.bitwise_xor, bitmaps)
+    dist.all_reduce(bitmaps[rank], dist.ReduceOp.BXOR)
+    assert torch.equal(bitmaps[rank], expected)
 
 
 def broadcast_and_raise(count: int) -> None:

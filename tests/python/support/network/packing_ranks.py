@@ -1,6 +1,8 @@
-"""The steps that the ranks of test_hosts_zeros.py run."""
+"""The steps that the ranks of test_hosts_packing.py run."""
 
 from __future__ import annotations
+
+import hashlib
 
 import hora.torch as hvd
 import torch
@@ -44,3 +46,39 @@ def train_with_ddp():
     dist.init_process_group("hora")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Embedding(ROWS, WIDTH))
     return sent_share(model, lambda: None, dist.get_rank(), dist.barrier)
+
+
+def run_operations():
+    """Returns the bytes that this host sends in each operation, and a digest of its result."""
+    dist.init_process_group("hora")
+    hvd.init()
+    rank = dist.get_rank()
+    torch.manual_seed(rank)
+
+    def exchange(tensor):
+        request = dist.isend(tensor, 1 - rank)
+        dist.recv(received := torch.empty_like(tensor), 1 - rank)
+        request.wait()
+        return received
+
+    def gather_as_bytes(tensor):
+        return hvd.allgather(tensor.view(torch.uint8))
+
+    outcomes = {}
+    for dtype in (torch.float32, torch.bfloat16):
+        for operation in (
+            hvd.allreduce,
+            hvd.reducescatter,
+            hvd.allgather,
+            hvd.alltoall,
+            exchange,
+            gather_as_bytes,
+        ):
+            tensor = torch.randn(1 << 20).to(dtype)
+            dist.barrier()
+            before = sent_bytes()["eth0"]
+            result = operation(tensor)
+            dist.barrier()
+            digest = hashlib.sha256(result.view(torch.uint8).numpy()).hexdigest()
+            outcomes[operation.__name__, dtype] = sent_bytes()["eth0"] - before, digest
+    return outcomes

@@ -1,4 +1,4 @@
-// Tests that collectives give the same bits whether or not the transport omits zeros.
+// Tests that collectives give the same bits whether or not the transport packs its chunks.
 #include <algorithm>
 #include <cstring>
 #include <vector>
@@ -9,17 +9,17 @@
 #include "support/reset_connection.h"
 
 namespace hora {
-namespace omitted_zeros_test {
+namespace packed_chunks_test {
 
 using Bytes = std::vector<std::byte>;
 
 constexpr int kRanks = 3;
 
-// Returns random bits with runs of zeros, of negative zeros, and of NaN or its integer equivalent.
+// Returns packable bits with runs of negative zeros, and of NaN or its integer equivalent.
 Bytes Operand(DType dtype, std::size_t elements, std::uint64_t seed, int rank) {
   const std::size_t size = SizeOf(ComponentOf(dtype));
   // Ranks 0 and 2 have the same zeros, so that partial sums have some too.
-  Bytes bytes = RandomBytesWithZeros(elements * SizeOf(dtype), 2 * seed + rank % 2);
+  Bytes bytes = RandomMixedBytes(elements * SizeOf(dtype), 2 * seed + rank % 2);
   Random random(seed);
   for (const bool is_nan : {false, true}) {
     const std::size_t begin = random() % elements;
@@ -62,9 +62,9 @@ struct Outcome {
   std::uint64_t received_bytes = 0;
 };
 
-// A group that omits zeros also has its connections reset, at seeded steps of its calls.
-Outcome RunAllDtypes(SecurityMode mode, bool omits_zeros, std::uint64_t seed) {
-  const auto transports = LoopbackTransports(kRanks, mode, std::chrono::seconds(60), omits_zeros);
+// A group that packs also has its connections reset, at seeded steps of its calls.
+Outcome RunAllDtypes(SecurityMode mode, bool packs, std::uint64_t seed) {
+  const auto transports = LoopbackTransports(kRanks, mode, std::chrono::seconds(60), packs);
   Outcome outcome;
   OnThreads(kRanks, [&](int rank) {
     Random plan(seed), resets(seed + rank);
@@ -85,7 +85,7 @@ Outcome RunAllDtypes(SecurityMode mode, bool omits_zeros, std::uint64_t seed) {
       const auto dtype = static_cast<DType>(number);
       const std::size_t bytes = plan() % (std::size_t{2} << 20 >> plan() % 8);
       Bytes input = Operand(dtype, 1 + bytes / SizeOf(dtype), plan(), rank);
-      resets_left = omits_zeros && number % kRanks == rank ? 1 : 0;
+      resets_left = packs && number % kRanks == rank ? 1 : 0;
       outcome.outputs[rank].push_back(RunCollectives(backend, dtype, input));
     }
   });
@@ -94,12 +94,12 @@ Outcome RunAllDtypes(SecurityMode mode, bool omits_zeros, std::uint64_t seed) {
   return outcome;
 }
 
-TEST(OmittedZeros, ResultsOfAllDtypesKeepTheirBitsUnderResets) {
+TEST(PackedChunks, ResultsOfAllDtypesKeepTheirBitsUnderResets) {
   std::uint64_t seed = 1000 * static_cast<std::uint64_t>(GTEST_FLAG_GET(random_seed));
   SCOPED_TRACE(testing::Message() << "--gtest_random_seed=" << GTEST_FLAG_GET(random_seed));
   for (const SecurityMode mode : {SecurityMode::kTls, SecurityMode::kChecksum}) {
-    const Outcome expected = RunAllDtypes(mode, /*omits_zeros=*/false, ++seed);
-    const Outcome actual = RunAllDtypes(mode, /*omits_zeros=*/true, seed);
+    const Outcome expected = RunAllDtypes(mode, /*packs=*/false, ++seed);
+    const Outcome actual = RunAllDtypes(mode, /*packs=*/true, seed);
     EXPECT_LT(actual.received_bytes, expected.received_bytes);
     for (int rank = 0; rank < kRanks; ++rank) {
       for (int number = 0; number < kDTypeCount; ++number) {
@@ -110,5 +110,5 @@ TEST(OmittedZeros, ResultsOfAllDtypesKeepTheirBitsUnderResets) {
   }
 }
 
-}  // namespace omitted_zeros_test
+}  // namespace packed_chunks_test
 }  // namespace hora
