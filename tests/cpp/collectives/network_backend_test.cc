@@ -2,6 +2,7 @@
 #include "hora/collectives/network/network_backend.h"
 
 #include <atomic>
+#include <cmath>
 
 #include "collectives/tcp_ranks.h"
 #include "hora/base/int_math.h"
@@ -63,7 +64,8 @@ TEST(NetworkBackendExtended, ConformsInALargeGroup) {
   ExpectAlltoalls(group, large);
 }
 
-// A repair reads the tensors themselves, which the call overwrites and the caller then frees.
+// A repair sends packed chunks from their copies. For the others, it reads the tensors themselves,
+// which the call overwrites and the caller then frees.
 TEST(NetworkBackend, LargeSumsInPlaceSurviveResets) {
   for (const auto& [ranks, threads] : {std::pair(2, 1), {4, 1}, {2, 4}, {3, 4}}) {
     const int size = ranks;
@@ -84,8 +86,12 @@ TEST(NetworkBackend, LargeSumsInPlaceSurviveResets) {
         if (rank == 0 && step > 0) resets_left = 2;
         std::vector<float> values(kMiB), expected(kMiB);
         for (std::size_t i = 0; i < values.size(); ++i) {
-          values[i] = static_cast<float>((i + step) * (rank + 1));
-          expected[i] = static_cast<float>((i + step) * size * (size + 1) / 2);
+          // The exponents of the odd steps vary too widely for packing. All sums are exact.
+          const std::uint64_t bits = Mix(i + step);
+          const float unit = std::ldexp(static_cast<float>(bits % (1 << 20)),
+                                        step % 2 == 0 ? 0 : static_cast<int>(bits >> 57) - 64);
+          values[i] = unit * static_cast<float>(rank + 1);
+          expected[i] = unit * static_cast<float>(size * (size + 1) / 2);
         }
         CollectiveCall call = InPlaceSum(values, size);
         if (Status status = backend.Execute(call); !status.ok()) return status;

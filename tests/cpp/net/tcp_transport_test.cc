@@ -802,7 +802,7 @@ class ScarceStripesTest : public TcpTransportTest {
   // The message is too short for the further stripes of a long burst.
   void Transfer(
       int from, int to, const std::function<void()>& disturb = [] {}) {
-    Bytes sent = RandomBytes(2 * kMiB, ++messages_), got(sent.size());
+    Bytes sent = RandomFloatBytes(2 * kMiB, ++messages_), got(sent.size());
     const std::uint64_t receive = ports_[to].Receive(from, kTag, Over(got));
     const std::uint64_t send = ports_[from].Send(to, kTag, Over(sent));
     disturb();
@@ -848,7 +848,7 @@ TEST_P(ScarceStripesTest, MovingStripesLosesNoChunkDuringResets) {
   StartWithPeers(3);
   SCOPED_TRACE(fmt::format("--gtest_random_seed={}", GTEST_FLAG_GET(random_seed)));
   Random random(static_cast<std::uint64_t>(GTEST_FLAG_GET(random_seed)));
-  Bytes chunks = RandomBytes(3 * kChunkBytes);
+  Bytes chunks = RandomMixedBytes(3 * kChunkBytes, 1);
   for (int round = 0; round < 36 && !HasFailure(); ++round) {
     // The previous peer still has chunks in both directions while the next one takes its stripes.
     const int peer = 1 + round / 4 % 3, previous = 1 + (peer + 1) % 3;
@@ -1668,6 +1668,7 @@ TEST_P(TcpTransportTest, RandomTrafficWithCancellationsArrivesIntact) {
   ExchangeOnThreeRanks(transports_, /*resets=*/false);
 }
 
+// CTest label: tsan-ci
 TEST_P(TcpTransportTest, RandomTrafficSurvivesResets) {
   Start(3);
   ExchangeOnThreeRanks(transports_, /*resets=*/true);
