@@ -21,15 +21,16 @@ def tokens_of(rank):
 
 def sent_share(model, synchronize, rank, barrier):
     """Returns the bytes that this host sends for a backward pass, relative to the gradient."""
+    row = torch.randn(WIDTH, generator=torch.Generator().manual_seed(0))
     barrier()
     before = sent_bytes()["eth0"]
-    model(tokens_of(rank)).sum().backward()
+    (model(tokens_of(rank)) * row).sum().backward()
     synchronize()
     barrier()
     sent = sent_bytes()["eth0"] - before
     (weight,) = model.parameters()
     expected = torch.bincount(torch.cat([tokens_of(0), tokens_of(1)]), minlength=ROWS) / 2
-    assert torch.equal(weight.grad, expected[:, None].expand(ROWS, WIDTH))
+    assert torch.equal(weight.grad, expected[:, None] * row)
     return sent / weight.nbytes
 
 
