@@ -25,7 +25,7 @@ TEST(Hello, RoundTrips) {
 // Other versions must find the magic, the version and the tag at the same offsets.
 TEST(Hello, HasAStableLayout) {
   const HelloBytes bytes = *EncodeHello(FromListener(), TestJob().key);
-  EXPECT_EQ(std::memcmp(bytes.data(), "horanet\0\13\0\0\0\1\1\5\0job-7\0", 22), 0);
+  EXPECT_EQ(std::memcmp(bytes.data(), "horanet\0\14\0\0\0\1\1\5\0job-7\0", 22), 0);
   EXPECT_EQ(bytes[80], std::byte{1});
 }
 
