@@ -19,6 +19,16 @@ void Footprint::Add(const Footprint& other) {
   *this = Footprint(std::move(ranges_));
 }
 
+bool Footprint::ConflictsWithItself() const {
+  std::uintptr_t used_end = 0, written_end = 0;
+  for (const Range& range : ranges_) {
+    if (range.begin < (range.is_written ? used_end : written_end)) return true;
+    used_end = std::max(used_end, range.end);
+    if (range.is_written) written_end = std::max(written_end, range.end);
+  }
+  return false;
+}
+
 // Visits the ranges of both sides in order of their first address. A range then overlaps an earlier
 // one exactly if it begins before the end of that one.
 bool Footprint::HasConflictingRange(const Footprint& other) const {

@@ -33,6 +33,9 @@ class Footprint {
     return begin_ < other.end_ && other.begin_ < end_ && HasConflictingRange(other);
   }
 
+  // Returns whether one of the ranges writes a byte that another of them reads or writes.
+  bool ConflictsWithItself() const;
+
  private:
   bool HasConflictingRange(const Footprint& other) const;
 

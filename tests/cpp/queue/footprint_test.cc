@@ -21,6 +21,13 @@ bool ConflictAtSomeByte(const Ranges& first, const Ranges& second) {
   return false;
 }
 
+bool TwoRangesConflict(const Ranges& ranges) {
+  for (auto each = ranges.begin(); each != ranges.end(); ++each) {
+    if (ConflictAtSomeByte({*each}, Ranges(ranges.begin(), each))) return true;
+  }
+  return false;
+}
+
 TEST(Footprint, ConflictsMatchAComparisonOfAllBytes) {
   std::mt19937 random(1);
   const auto random_ranges = [&] {
@@ -36,6 +43,7 @@ TEST(Footprint, ConflictsMatchAComparisonOfAllBytes) {
     const Ranges first = random_ranges(), added = random_ranges(), second = random_ranges();
     Footprint footprint(first);
     ASSERT_EQ(footprint.ConflictsWith(Footprint(second)), ConflictAtSomeByte(first, second));
+    ASSERT_EQ(footprint.ConflictsWithItself(), TwoRangesConflict(first));
     footprint.Add(Footprint(added));
     ASSERT_EQ(Footprint(second).ConflictsWith(footprint),
               ConflictAtSomeByte(first, second) || ConflictAtSomeByte(added, second));

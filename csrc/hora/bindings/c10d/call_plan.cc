@@ -15,6 +15,7 @@
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/bindings/tensor/torch_callbacks.h"
+#include "hora/queue/footprint.h"
 
 namespace hora::bindings::c10d {
 
@@ -61,6 +62,17 @@ bool Overlap(std::span<std::byte> a, std::span<std::byte> b) {
   const std::less<> precedes;
   return !a.empty() && !b.empty() && precedes(a.data(), b.data() + b.size()) &&
          precedes(b.data(), a.data() + a.size());
+}
+
+// The engine writes the outputs of one operation in no fixed order.
+bool OutputsOverlap(const Views& outputs) {
+  if (outputs.size() < 2) return false;
+  std::vector<Footprint::Range> ranges;
+  ranges.reserve(outputs.size());
+  for (const TensorView& view : outputs) {
+    ranges.push_back(Footprint::Range::Of(view.bytes(), /*is_written=*/true));
+  }
+  return Footprint(std::move(ranges)).ConflictsWithItself();
 }
 
 }  // namespace
@@ -276,7 +288,7 @@ class Planner {
     plan_.is_in_place = true;
     params_.kind = kind;
     entry_.input = entry_.output = Flat(plan_.inputs[0]);
-    return true;
+    return !OutputsOverlap(plan_.inputs);
   }
 
   // Each argument is None, a tensor, or a tuple of tensors.
@@ -296,7 +308,7 @@ class Planner {
                view.device.ToString());
       }
     }
-    return true;
+    return !OutputsOverlap(plan_.outputs);
   }
 
   const TensorView& FirstTensor() const {
@@ -452,6 +464,19 @@ bool PlanCall(const Method& method, const char* call, PyObject* arguments, const
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // an argument has no length
   if (is_planned) planner.ReadTimeout();
   return is_planned;
+}
+
+bool PairsConflict(std::span<const CallPlan> pairs) {
+  std::vector<Footprint::Range> ranges;
+  ranges.reserve(2 * pairs.size());
+  for (const CallPlan& pair : pairs) {
+    const std::span<std::byte> output = pair.outputs[0].bytes(), input = pair.inputs[0].bytes();
+    ranges.push_back(Footprint::Range::Of(output, /*is_written=*/true));
+    // The input of an in-place allgather is a part of its output.
+    if (Overlap(input, output)) continue;
+    ranges.push_back(Footprint::Range::Of(input, /*is_written=*/false));
+  }
+  return Footprint(std::move(ranges)).ConflictsWithItself();
 }
 
 }  // namespace hora::bindings::c10d

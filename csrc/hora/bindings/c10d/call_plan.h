@@ -3,6 +3,7 @@
 
 #include <pybind11/pybind11.h>
 
+#include <span>
 #include <vector>
 
 #include "hora/bindings/ops/options_object.h"
@@ -45,10 +46,14 @@ struct CallPlan {
 
 // Fills `plan` from the tuple `arguments`, which has the method's number of items. Returns false if
 // the last item is not one of PyTorch's options objects, or if Python must stage the call: the
-// engine cannot use a tensor in place, an output overlaps an input, or the engine lacks the
+// engine cannot use a tensor in place, an output overlaps another tensor, or the engine lacks the
 // operation. Raises UsageError, with the name `call`, if the sizes on this rank contradict each
 // other. Requires the GIL.
 bool PlanCall(const Method& method, const char* call, PyObject* arguments, const ProcessSet& set,
               CallPlan& plan);
+
+// Returns whether one pair of a coalesced call writes memory that another pair uses. Python must
+// then stage the call.
+bool PairsConflict(std::span<const CallPlan> pairs);
 
 }  // namespace hora::bindings::c10d

@@ -111,6 +111,7 @@ GroupCalls::Started GroupCalls::StartCoalesced(const Method& method, PyObject* a
     const py::tuple pair = py::make_tuple(outputs[i], inputs[i], given[2]);
     if (!PlanCall(method, method.call, pair.ptr(), *set, plans[i])) return {};
   }
+  if (PairsConflict(plans)) return {};
   // Must equal the signature in staging.py, because other ranks may stage the same call.
   const std::string signature = fmt::format("{}({} tensors)", method.name, plans.size());
   std::vector<std::uint64_t> numbers;

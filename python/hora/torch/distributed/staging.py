@@ -24,6 +24,7 @@ from hora.torch.operations.submission import gathered_tensor
 from hora.torch.operations.tensors import may_overlap
 
 Tensors = list[torch.Tensor]
+Copies = list[tuple[torch.Tensor, torch.Tensor]]  # pairs of an output and its buffer
 _MAX_SIGNATURE = 1000  # the sizes in a longer signature are replaced by their hash
 
 
@@ -35,16 +36,14 @@ class StagedCall:
         group: tuple[GroupSpec, _core.GroupCalls, CompletionThread],
         method: str,
         arguments: tuple[Any, ...],
-        signature: str | None = None,
     ) -> None:
-        """All ranks must pass the same ``signature``; None derives it from the call."""
         self._group = group
         self._spec, self._calls, self._completions = group
         self._method = method
         self._name = _core.method_names(method)[0]  # for messages
         self._arguments = arguments
         self._opts = arguments[-1]
-        self._signature = signature
+        self._signature: str | None = None  # equal on all ranks; None derives it from the call
         self._outputs = outputs_of(method, arguments)
 
     def start(self) -> Work:
@@ -65,12 +64,21 @@ class StagedCall:
 
     def _with_buffers(self) -> Work:
         first, *rest = self._arguments
-        if METHODS[self._method].is_in_place:
-            first = _map(self._readable, first)
-        else:  # new buffers also separate the outputs from inputs that they overlap
-            first = _map(self._empty_like, first)
+        if not METHODS[self._method].is_in_place:
+            first = _map(self._empty_like, first)  # the outputs may overlap any tensor of the call
             rest[0] = _map(self._readable, rest[0])
-        pairs = zip(self._outputs, tensors_in(first), strict=True)
+        elif len(self._outputs) > 1:  # they may overlap each other
+            first = _map(self._copy_of, first)
+        else:
+            first = _map(self._readable, first)
+        return self._call(self._method, (first, *rest), self._writer(tensors_in(first)))
+
+    def _writer(self, buffers: Tensors) -> Callable[[Any], None]:
+        """Returns a function that copies ``buffers`` into the outputs.
+
+        The order of the copies is Gloo's. It decides the result if outputs overlap.
+        """
+        pairs = zip(self._outputs, buffers, strict=True)
         copies = [pair for pair in pairs if pair[0] is not pair[1] and self._writes_outputs()]
         for output, _ in copies:
             if may_overlap(output):
@@ -78,12 +86,14 @@ class StagedCall:
                     f"{self._name}: elements of an output share memory (shape "
                     f"{tuple(output.shape)}, strides {output.stride()}). Pass a clone()"
                 )
+        if self._method == "all_gather_single_coalesced":
+            copies = _by_rank(copies, self._spec.size)
 
         def write(_: Any) -> None:
             for output, buffer in copies:
                 fill(output, buffer)
 
-        return self._call(self._method, (first, *rest), write)
+        return write
 
     def _empty_like(self, tensor: torch.Tensor, *shape: int) -> torch.Tensor:
         """Returns a buffer that the engine can use, by default of the tensor's shape."""
@@ -97,6 +107,9 @@ class StagedCall:
         """
         if _core.can_read(tensor) and not self._needs_host_copy(tensor):
             return tensor
+        return self._copy_of(tensor)
+
+    def _copy_of(self, tensor: torch.Tensor) -> torch.Tensor:
         return self._empty_like(tensor).copy_(tensor)
 
     def _needs_host_copy(self, tensor: torch.Tensor) -> bool:
@@ -109,8 +122,14 @@ class StagedCall:
 
     def _call(self, method: str, arguments: tuple[Any, ...], write: Callable[[Any], None]) -> Work:
         copy = OutputCopy(write, self._outputs)
+        return self._submit(method, arguments, self._method, copy).set_staged(self._outputs, copy)
+
+    def _submit(
+        self, method: str, arguments: tuple[Any, ...], original: str, copy: OutputCopy | None
+    ) -> EngineWork:
+        """Starts ``method`` on buffers. The engine's messages name the ``original`` method."""
         work: EngineWork | None = self._calls.call(
-            method, arguments, self._method, self._signature, copy
+            method, arguments, original, self._signature, copy
         )
         if work is None:
             tensors = [*self._outputs, *inputs_of(self._method, self._arguments)]
@@ -119,7 +138,7 @@ class StagedCall:
                 f"{self._name}: unsupported tensors ({', '.join(sorted(found))}). Pass CPU or "
                 "CUDA tensors of an unpacked dtype"
             )
-        return work.set_staged(self._outputs, copy)
+        return work
 
     # --- Calls that the engine lacks; a method returns None to use _with_buffers instead ---------
 
@@ -207,7 +226,7 @@ class StagedCall:
         self._check_alike(tensors)
         if not 0 <= index < len(tensors):
             raise UsageError(f"broadcast: invalid root tensor {index} of {len(tensors)} tensors")
-        buffer = self._empty_like(tensors[index]).copy_(tensors[index])
+        buffer = self._copy_of(tensors[index])
         return self._call("broadcast", ([buffer], self._opts), lambda _: _fill_all(tensors, buffer))
 
     def _allgather(self) -> Work | None:
@@ -218,7 +237,9 @@ class StagedCall:
         if not inputs:
             raise UsageError("all_gather: the list of inputs is empty")
         if all(len(outputs) == self._spec.size for outputs in lists):
-            return self._each("allgather", [[outputs] for outputs in lists], [[t] for t in inputs])
+            buffers = _map(self._empty_like, lists)
+            outputs = [[each] for each in buffers]
+            return self._each("allgather", outputs, [[each] for each in inputs], buffers)
         self._check_alike([*inputs, *self._outputs], compares_shapes=False)
         sizes = [tensor.numel() for tensor in inputs] * self._spec.size
         if any([output.numel() for output in outputs] != sizes for outputs in lists):
@@ -252,32 +273,40 @@ class StagedCall:
 
     def _coalesced(self) -> Work:
         outputs, inputs = self._arguments[:2]
+        buffers = _map(self._empty_like, outputs)
         method = self._method.removesuffix("_coalesced")
         if method != "allgather":
-            return self._each(method, outputs, inputs)
+            return self._each(method, buffers, inputs, buffers)
         if len(outputs) != self._spec.size or {len(row) for row in outputs} != {len(inputs)}:
             raise UsageError(
                 f"all_gather_coalesced: the outputs must be {self._spec.size} lists, one for each "
                 f"rank, of {len(inputs)} tensors each"
             )
-        columns = [[list(column)] for column in zip(*outputs, strict=True)]
-        work = self._each(method, columns, [[tensor] for tensor in inputs])
-        work._outputs = self._outputs  # in the caller's order
-        return work
+        columns = [[list(column)] for column in zip(*buffers, strict=True)]
+        return self._each(method, columns, [[tensor] for tensor in inputs], buffers)
 
-    def _each(self, method: str, outputs: list[Any], inputs: list[Any]) -> Work:
-        """Starts ``method`` for each pair of output and input. The engine fuses the calls."""
+    def _each(self, method: str, outputs: list[Any], inputs: list[Any], buffers: list[Any]) -> Work:
+        """Starts ``method`` for each pair of output and input. The engine fuses the calls.
+
+        ``outputs`` consists of the ``buffers``, which are arranged like the caller's outputs. Those
+        are written after the last pair, because they may overlap the tensors of any pair.
+        """
         if len(outputs) != len(inputs):
             raise UsageError(f"{self._name}: got {len(outputs)} outputs for {len(inputs)} inputs")
+        copy = OutputCopy(self._writer(tensors_in(buffers)), self._outputs)
         reduce_op = getattr(self._opts, "reduceOp", None)
         opts = SimpleNamespace(asyncOp=True, timeout=self._opts.timeout, reduceOp=reduce_op)
-        signature = f"{self._method}({len(inputs)} tensors)"  # as in group_calls.cc
-        works: list[Work] = []
-        for pair in zip(outputs, inputs, strict=True):
-            arguments = (*pair, opts)
-            work = self._calls.call(method, arguments, method, signature, None)
-            works.append(work or StagedCall(self._group, method, arguments, signature).start())
-        return CombinedWork(self._completions, works)
+        self._signature = f"{self._method}({len(inputs)} tensors)"  # as in group_calls.cc
+        readable = _map(self._readable, inputs)
+        works = [
+            self._submit(method, (*pair, opts), method, copy if number == len(inputs) else None)
+            for number, pair in enumerate(zip(outputs, readable, strict=True), 1)
+        ]
+        for last in works[-1:]:
+            last.set_staged(self._outputs, copy)
+        work = CombinedWork(self._completions, works)
+        work._outputs = self._outputs
+        return work
 
     def _check_alike(self, tensors: Tensors, compares_shapes: bool = True) -> None:
         """Rejects tensors that a copy between them would convert silently."""
@@ -287,6 +316,14 @@ class StagedCall:
                 f"{self._name}: the tensors of one call differ ({', '.join(sorted(kinds))}). "
                 "Make a separate call for each kind"
             )
+
+
+def _by_rank(copies: Copies, size: int) -> Copies:
+    """Splits the copies of gathered tensors into the parts of each rank, those of rank 0 first."""
+    if any(output.dim() == 0 or len(output) % size for output, _ in copies):
+        return copies  # Gloo rejects these shapes
+    parts = [(output.tensor_split(size), buffer.tensor_split(size)) for output, buffer in copies]
+    return [(outputs[rank], buffers[rank]) for rank in range(size) for outputs, buffers in parts]
 
 
 def _fill_all(outputs: Tensors, result: torch.Tensor) -> None:
