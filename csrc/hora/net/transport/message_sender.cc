@@ -10,7 +10,8 @@ namespace {
 
 // Shorter payloads share a packet or two, so their packing would only add latency.
 constexpr std::size_t kMinPayloadBytesForZeros = 256;
-constexpr std::size_t kMinPayloadBytesForAll = 8u << 10;
+// Packing numbers has a fixed cost, which made an allreduce of 12 KB on a fast link 10 % slower.
+constexpr std::size_t kMinPayloadBytesForAll = 32u << 10;
 
 // Only the header of a chunk has room for a packed size. A message that shrinks therefore becomes a
 // kEager announcement and one chunk. Packing it replaces the copy into the log.
