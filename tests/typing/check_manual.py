@@ -31,6 +31,7 @@ from manual_names import *
 ASSUMED = {
     "DataLoader(val_set": "val_set = make_dataset()",
     "DataLoader(train_set": "train_set = make_dataset()",
+    "file=log": "loss = loss_of(make_batches()[0])",
     "in batches[": "batches = make_batches()",
 }
 

@@ -103,7 +103,7 @@ def converted_script(dataset: Dataset[int]) -> None:
         assert_type(loader.sum(len(batch)), int)
         assert_type(loader.mean(torch.tensor(batch)), torch.Tensor)
         assert_type(loader.mean(len(batch)), float)
-        assert_type(loader.mean(scores, labels.sum(), with_grad=True), torch.Tensor)
+        assert_type(loader.mean(torch.tensor(batch), 3, with_grad=True), torch.Tensor)
         assert_type(loader.gather(torch.tensor(batch), with_grad=True), torch.Tensor)
     assert_type(optimizer.backward_passes_per_step, int)
     loader.load_state_dict(loader.state_dict())
