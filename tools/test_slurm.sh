@@ -19,6 +19,7 @@ install_slurm() {
   [ -x "$2/usr/bin/apt-get" ] || debootstrap --variant=minbase "$1" "$2" "" sid
   cp /etc/{hosts,resolv.conf} "$2/etc"
   install -m 755 <(printf '#!/bin/sh\nexit 101\n') "$2/usr/sbin/policy-rc.d" # starts no daemons
+  # shellcheck disable=SC2016  # the inner shell expands these
   unshare --mount bash -euc 'for each in dev proc; do mount --rbind "/$each" "$0/$each"; done
     exec chroot "$0" env --unset=TMPDIR DEBIAN_FRONTEND=noninteractive \
       apt-get install --yes -qq --no-install-recommends slurmctld slurmd slurm-client munge' "$2"
@@ -29,6 +30,7 @@ install_slurm() {
 # plugins are hidden, because Slurm would try to load them. The mounts and the daemons end with
 # the command, even after a timeout. bash remains as process 1, which must reap the orphans.
 with_slurm_of() {
+  # shellcheck disable=SC2016  # the inner shell expands these
   unshare --pid --kill-child --mount-proc bash -euc '
     mount -t overlay -o "lowerdir=$0/usr:/usr" overlay /usr
     for plugins in "$0"/usr/lib/*/slurm-wlm; do mount --bind "$plugins" "${plugins#"$0"}"; done
