@@ -157,10 +157,11 @@ def test_ranks_may_read_different_parts_of_a_file(hvd, folder, is_zip):
     hvd.save_on_primary(saved, folder / "model.pt", _use_new_zipfile_serialization=is_zip)
     for reader in range(2):
         if hvd.rank() == reader:
-            torch.testing.assert_close(hvd.load_from_primary(folder / "model.pt"), saved)
+            loaded = hvd.load_from_primary(folder / "model.pt", weights_only=is_zip)
+            torch.testing.assert_close(loaded, saved)
         else:
             with pytest.raises(ZeroDivisionError):
-                hvd.load_from_primary(folder / "model.pt", lambda *_: 1 / 0)
+                hvd.load_from_primary(folder / "model.pt", lambda *_: 1 / 0, weights_only=is_zip)
 
 
 def test_load_needs_little_more_memory_than_the_tensors(hvd, folder):
