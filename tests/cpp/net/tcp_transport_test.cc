@@ -343,7 +343,8 @@ TEST_P(TcpTransportTest, FloatsShrinkBetweenHostsUnlessZerosAreSent) {
       return static_cast<double>(total - std::exchange(before, total)) /
              static_cast<double>(sent.size());
     };
-    for (const std::size_t size : {kMaxInlineBytes / 4, kMiB}) {
+    EXPECT_EQ(share_of(RandomFloatBytes(kMaxInlineBytes / 4)), 1);  // too short to gain time
+    for (const std::size_t size : {kMaxInlineBytes / 2, kMiB}) {
       EXPECT_NEAR(share_of(RandomFloatBytes(size)), packs ? 0.88 : 1, 0.01) << size;
       EXPECT_NEAR(share_of(RandomFloatBytes(size, 1, 2)), packs ? 0.76 : 1, 0.01) << size;
       EXPECT_EQ(share_of(RandomBytes(size)), 1) << size;

@@ -65,7 +65,7 @@ def test_compiled_step_has_the_gradients_of_one_process(hvd):
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(torch.__version__ < "2.11", reason="collectives break the graph there")
+@pytest.mark.skipif(torch.__version__ < "2.10", reason="collectives break the graph there")
 def test_calls_without_a_gradient_compile_into_one_graph(hvd):
     loader = loader_of(hvd, [2 * hvd.size()])
 

@@ -51,6 +51,7 @@ def train_gpt(is_distributed, last_epoch, checkpoint=None, backend=None):
     if checkpoint:
         path, recipe = checkpoint
         names = {"os": os, "hvd": hvd, "torch": torch, "path": path, **locals()}
+        recipe = recipe.replace("StepLR(optimizer, 5)", "CosineAnnealingLR(optimizer, 4)")
         exec(recipe.replace(", 10):", f", {last_epoch}):"), names)
     for _ in () if checkpoint else range(last_epoch):
         for batch in loader:
