@@ -12,8 +12,19 @@ from hora._internal.torch_releases import release_of
 from recipes import ALGORITHMS, Kill, Recipe
 from scenarios import run_job
 from support.jobs import launched
+from support.jobs.stderr_check import ANY_TRACEBACK
 
-pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound, pytest.mark.torch_version]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.cpu_bound,
+    pytest.mark.torch_version,
+    pytest.mark.allow_stderr(
+        ANY_TRACEBACK,
+        "cannot restore the random number generators of DataLoader workers",
+        r"rank \d+ skips call \d+",
+        r"ranks again, but rank \d+ is now",
+    ),
+]
 TORCH = release_of(importlib.metadata.version("torch"))
 RESIZED_DDP = str(Path(__file__).with_name("resized_ddp_rank.py"))
 ELASTIC_STATE = str(Path(__file__).with_name("elastic_state_rank.py"))
@@ -179,6 +190,7 @@ def test_job_that_cannot_continue_names_the_cause(tmp_path, variant, message, ha
     assert (tmp_path / "killed").exists() == has_trained
 
 
+@pytest.mark.allow_stderr("cannot recover a group on backend")
 def test_group_on_gloo_is_reported_as_unrecoverable(tmp_path):
     script = tmp_path / "gloo.py"
     script.write_text("import torch\ntorch.distributed.init_process_group('gloo')\n")

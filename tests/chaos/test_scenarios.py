@@ -6,8 +6,13 @@ import pytest
 import scenarios
 from fault_report import Fault, markdown
 from repeated_faults import KINDS
+from support.jobs.stderr_check import ANY_TRACEBACK
 
-pytestmark = [pytest.mark.extended, pytest.mark.cpu_bound]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.cpu_bound,
+    pytest.mark.allow_stderr(ANY_TRACEBACK, r"ranks again, but rank \d+ is now"),
+]
 
 
 def skip_if_unavailable(scenario: str) -> None:

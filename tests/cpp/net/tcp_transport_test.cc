@@ -839,7 +839,7 @@ TEST_P(ScarceStripesTest, StripesMoveToThePeerThatHasTheTraffic) {
   for (const int peer : {1, 2}) Synchronize(ports_[0], 0, ports_[peer], peer);
   EXPECT_TRUE(MovesAllStripes([&] { Transfer(0, 1); }));
   EXPECT_TRUE(MovesAllStripes([&] { Transfer(0, 2); }));
-  // Rank 0 only receives, so it refuses the first dials of rank 1, and admits later ones.
+  // Rank 0 only receives, so it rejects the first dials of rank 1, and admits later ones.
   EXPECT_TRUE(MovesAllStripes([&] { Transfer(1, 0); }));
   EXPECT_TRUE(MovesAllStripes([&] { Transfer(2, 0); }));
 }
