@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -15,6 +15,7 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.loader.passes import Pass
 from hora.torch.loader.prefetch_check import PrefetchCheck
 from hora.torch.loader.training_counts import counts
+from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer import activity
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -99,7 +100,8 @@ class PartWeights:
         if others:
             unweighted = {id(parameter) for each in others for parameter in each.parameters}
             unweighted -= {id(x) for each in optimizers for x in each._reducer.parameters}
-            if unweighted and not unweighted.isdisjoint(map(id, _leaves(nodes))):
+            reached = (id(getattr(each, "variable", None)) for each in graph_nodes(nodes))
+            if unweighted and not unweighted.isdisjoint(reached):
                 return f"it reaches an optimizer that lacks them. {_PASS_OPTIMIZERS}"
         return ""
 
@@ -114,16 +116,6 @@ def _has_weights(parameters: TrackedParameters, division: int) -> bool:
         if reducer._tracked is parameters and (optimizer := source.optimizer()) is not None:
             return optimizer._script_weight is None and source.division == division
     return not (division or parameters._is_weighted)
-
-
-def _leaves(nodes: Sequence[Node]) -> Iterator[torch.Tensor | None]:
-    """Yields the tensors in which a backward pass from ``nodes`` accumulates."""
-    pending, seen = list(nodes), set(nodes)
-    for node in pending:
-        found = {each for each, _ in node.next_functions if each is not None} - seen
-        seen |= found
-        pending += found
-        yield getattr(node, "variable", None)
 
 
 def _on_training(reducer: GradientReducer, is_step: bool) -> None:

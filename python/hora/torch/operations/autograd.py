@@ -8,7 +8,7 @@ were added. The gradients of allgather and broadcast are averaged, as if the los
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
@@ -19,7 +19,7 @@ from hora.errors import UsageError
 from hora.torch.operations.submission import start_group
 from hora.torch.operations.validation import Options, op_label
 
-__all__ = ["Gradient", "differentiable", "linear_grad_or_error", "needs_grad"]
+__all__ = ["Gradient", "differentiable", "graph_nodes", "linear_grad_or_error", "needs_grad"]
 
 Gradient = Callable[[list[torch.Tensor]], Sequence[torch.Tensor]]
 # Also takes the name for the collective of the backward pass.
@@ -45,6 +45,17 @@ def needs_grad(*tensors: torch.Tensor) -> bool:
         if getattr(tensor, "requires_grad", False):
             return torch.is_grad_enabled()
     return False
+
+
+def graph_nodes(roots: Iterable[Any]) -> Iterator[Any]:
+    """Yields ``roots`` and the nodes that a backward pass from them reaches, breadth first."""
+    nodes = list(roots)
+    seen = set(nodes)
+    for node in nodes:
+        yield node
+        found = {each for each, _ in node.next_functions if each is not None} - seen
+        seen |= found
+        nodes += found
 
 
 def differentiable(forward: _Forward, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:

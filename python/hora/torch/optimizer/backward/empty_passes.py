@@ -15,6 +15,7 @@ from torch import nn
 
 from hora._internal.script_warnings import warn
 from hora.process_sets import ProcessSet
+from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients, average_gradients
 from hora.torch.optimizer.reducer.phase import Phase
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -96,15 +97,9 @@ def is_constant(losses: Iterable[Any]) -> bool:
     tensors = [each for each in losses if isinstance(each, torch.Tensor)]
     if not tensors or not all(_is_number(each) for each in tensors if each.grad_fn is None):
         return False
-    nodes = [each.grad_fn for each in tensors if each.grad_fn is not None]
-    seen = set(nodes)
-    for node in nodes:  # breadth first, because a model's last layer is near its loss
-        if not node.next_functions and not _is_number(getattr(node, "variable", None)):
-            return False
-        found = {each for each, _ in node.next_functions if each is not None} - seen
-        seen |= found
-        nodes += found
-    return True
+    # The search ends early, because a model's last layer is near its loss.
+    nodes = graph_nodes(each.grad_fn for each in tensors if each.grad_fn is not None)
+    return all(each.next_functions or _is_number(getattr(each, "variable", None)) for each in nodes)
 
 
 def _is_number(leaf: torch.Tensor | None) -> bool:
