@@ -622,12 +622,11 @@ TEST_P(TcpTransportTest, TransferSurvivesAnOutageOfItsConnections) {
   }
 }
 
+const Setting kTlsWithThreads{
+    .name = "Threads", .control = SecurityMode::kTls, .data = SecurityMode::kTls, .threads = 4};
+
 class FirstBurstTest : public TcpTransportTest {};
-INSTANTIATE_TEST_SUITE_P(Settings, FirstBurstTest,
-                         ::testing::Values(Setting{.name = "Threads",
-                                                   .control = SecurityMode::kTls,
-                                                   .data = SecurityMode::kTls,
-                                                   .threads = 4}),
+INSTANTIATE_TEST_SUITE_P(Settings, FirstBurstTest, ::testing::Values(kTlsWithThreads),
                          NameOfSetting);
 
 // The socket takes the first chunk without blocking, as the queues of a slow link take a burst.
@@ -826,11 +825,7 @@ class ScarceStripesTest : public TcpTransportTest {
   std::deque<Port> ports_;
   std::uint64_t messages_ = 0;
 };
-INSTANTIATE_TEST_SUITE_P(Settings, ScarceStripesTest,
-                         ::testing::Values(Setting{.name = "Threads",
-                                                   .control = SecurityMode::kTls,
-                                                   .data = SecurityMode::kTls,
-                                                   .threads = 4}),
+INSTANTIATE_TEST_SUITE_P(Settings, ScarceStripesTest, ::testing::Values(kTlsWithThreads),
                          NameOfSetting);
 
 // CTest label: tsan-ci
