@@ -19,7 +19,7 @@ from hora.errors import UsageError
 from hora.torch.operations.submission import start_group
 from hora.torch.operations.validation import Options, op_label
 
-__all__ = ["Gradient", "differentiable", "graph_nodes", "linear_grad_or_error", "needs_grad"]
+__all__ = ["Gradient", "differentiable", "linear_grad_or_error", "needs_grad"]
 
 Gradient = Callable[[list[torch.Tensor]], Sequence[torch.Tensor]]
 # Also takes the name for the collective of the backward pass.
