@@ -7,12 +7,13 @@ from pathlib import Path
 
 from benchmarks.goals import plot
 from benchmarks.goals.markdown import TIE, speed_text
+from benchmarks.goals.recorded_gradients import AUTOCAST, FLOAT32
 from benchmarks.goals.results import DDP_ON_GLOO, ROOT, Row, Tables
 
 CHART = ROOT / "docs" / "overview-results.svg"
 RESTART_CASE = "Hugging Face `Trainer`, lost rank"
 COLORS = {"Gloo": "#d55e00", "Horovod": "#0072b2"}  # of the bars, by peer
-TICKS = (0.25, 0.5, 1, 2, 5, 10, 20)
+TICKS = (0.25, 0.5, 0.7, 1, 1.5, 2, 3, 5, 10, 20)
 TIE_OPACITY = 0.35
 
 
@@ -25,23 +26,14 @@ class Case:
     row: str
 
 
-CASES = (
-    Case(
-        "Allreduce of 24 MB\n8 emulated cores, 25 Gbit/s",
-        "many-cores-time",
-        "2 hosts, 8 cores, blocking",
-    ),
-    Case(
-        "Simulated step\n8 emulated cores, 25 Gbit/s", "many-cores-time", "2 hosts, 8 cores, step"
-    ),
-    Case(
-        "Simulated ResNet-50 step\n3 ranks per host, 500 Mbit/s",
-        "step-time",
-        "Simulated ResNet-50, 2 hosts of 3 ranks",
-    ),
-    Case("Allreduce of 12 KB\n1 core, unlimited link", "two-hosts", "12 KB, unlimited link, TLS"),
-    Case("ResNet-18 step\n1 core, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s"),
-    Case("Allreduce of 25 MB\n1 core, unlimited link", "two-hosts", "25 MB, unlimited link, TLS"),
+CASES = tuple(
+    Case(f"{work}\n{gbit} Gbit/s, {kind}", table, f"{row}, 2 hosts, {gbit} Gbit/s, {kind}")
+    for gbit in (1, 10)
+    for work, table, row in (
+        ("Simulated step", "packed-steps", "step"),
+        ("Allreduce", "packed-allreduce", "allreduce"),
+    )
+    for kind in (FLOAT32, AUTOCAST)
 )
 
 
@@ -104,7 +96,7 @@ def draw_chart(tables: Tables, target: Path) -> None:
     low, high = axes.get_xlim()
     axes.set_xticks([x for x in TICKS if low <= x <= high])
     axes.xaxis.set_major_formatter("{x:g}×")
-    axes.set_xlabel("hora's speed on two hosts (above 1× is faster)")
+    axes.set_xlabel("hora's speed with 25 MB of real gradients (above 1× is faster)")
     axes.set_yticks(range(len(cases)), [case.title for case in cases])
     axes.set_ylim(len(cases) - 0.5, -0.5)
     axes.tick_params(axis="y", length=0)

@@ -2,6 +2,7 @@
 
 All libraries send the real gradients of recorded_gradients.py, repeated to 25 MB. The checks of the
 bits and of the CPU time need an earlier version of hora that does not pack, such as 0.8.
+The README's chart shows these rows, so glibc also keeps its default settings.
 """
 
 from __future__ import annotations
@@ -81,8 +82,8 @@ CASES = [
     *(Case(2, 1, kind, turns=5) for kind in DENSE_KINDS),
     *(Case(2, 1, kind, turns=5, is_step=True) for kind in (FLOAT32, AUTOCAST)),
     Case(2, 1, AUTOCAST, turns=4, is_step=True, has_unequal_parts=True),
-    *(Case(2, 10, kind, turns=15) for kind in DENSE_KINDS),
-    *(Case(2, 10, kind, turns=10, is_step=True) for kind in (FLOAT32, AUTOCAST)),
+    *(Case(2, 10, kind, turns=30) for kind in DENSE_KINDS),
+    *(Case(2, 10, kind, turns=30, is_step=True) for kind in (FLOAT32, AUTOCAST)),
     *(Case(2, 0, kind, turns=40) for kind in DENSE_KINDS),
     Case(2, 0, EMBEDDING, turns=3),
     *(Case(3, 1, kind, turns=3) for kind in (FLOAT32, AUTOCAST)),
@@ -175,7 +176,7 @@ def measure_network(bench: Bench, cases: list[Case], folder: str) -> None:
     names = with_earlier_versions(bench, [name for case in cases for name in case.libraries])
     with (
         emulated(bench, setup) as network,
-        start_jobs(bench, network, names, divides_cores=True) as started,
+        start_jobs(bench, network, names, divides_cores=True, keeps_freed_memory=False) as started,
     ):
         for case in cases:
             with bench.part():

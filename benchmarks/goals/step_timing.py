@@ -146,6 +146,7 @@ def start_jobs(
     ranks_per_host: int = 1,
     divides_cores: bool = False,
     cores: int = 0,
+    keeps_freed_memory: bool = True,
 ) -> Iterator[dict[str, Ranks]]:
     """Yields an initialized job for each library that is available and not omitted.
 
@@ -160,7 +161,15 @@ def start_jobs(
     started = {}
     with ExitStack() as stack:
         for name in dict.fromkeys(names):
-            job = start_job(bench, network, name, ranks_per_host, divides_cores, cores=cores)
+            job = start_job(
+                bench,
+                network,
+                name,
+                ranks_per_host,
+                divides_cores,
+                cores=cores,
+                keeps_freed_memory=keeps_freed_memory,
+            )
             if LIBRARIES[name].is_horovod:
                 with bench.part():
                     started[name] = stack.enter_context(job)

@@ -93,7 +93,9 @@ def packed_steps(monkeypatch):
     monkeypatch.setattr(packing_goals, "time_steps", time_steps)
     monkeypatch.setattr(recorded_gradients, "record", mock.Mock())
     for module, name in ((packing_goals, "emulated"), (step_timing, "start_job")):
-        monkeypatch.setattr(module, name, lambda *_, **__: contextlib.nullcontext(mock.Mock()))
+        monkeypatch.setattr(
+            module, name, mock.Mock(return_value=contextlib.nullcontext(mock.Mock()))
+        )
     return checksums
 
 
@@ -213,23 +215,34 @@ def test_pages_show_horovod_beside_hora():
 
 
 @pytest.mark.parametrize(
-    ("own", "speed", "difference"),
-    [
-        (0.8, "1.2×", "20.0 ± 0.0% shorter"),
-        (1.0, "tie", "tie (+0.0 ± 0.0%)"),
-        (1.25, "0.80×", "**25.0 ± 0.0% longer**"),
-    ],
+    ("own", "difference"),
+    [(0.8, "20.0 ± 0.0% shorter"), (1.0, "tie (+0.0 ± 0.0%)"), (1.25, "**25.0 ± 0.0% longer**")],
 )
-def test_readme_and_chart_follow_the_results(step_seconds, tmp_path, own, speed, difference):
+def test_step_times_follow_the_results(step_seconds, tmp_path, own, difference):
     step_seconds |= {"hora": own, "hora without TLS": 0.5, "Horovod": 3 * own}
-    tables = saved(tmp_path, Bench().measure(GOALS["T11"], "ResNet-18"))
-    pages = report.render(tables)
-    assert "](docs/overview-results.svg)" in pages[report.README]
-    assert f" ms | {difference} | 66.7 ± 0.0% shorter |" in pages[report.PAGE]
-    assert "| … without TLS |  | 500 ms | 50.0 ± 0.0% shorter |" in pages[report.PAGE]
+    page = report.render(saved(tmp_path, Bench().measure(GOALS["T11"], "ResNet-18")))[report.PAGE]
+    assert f" ms | {difference} | 66.7 ± 0.0% shorter |" in page
+    assert "| … without TLS |  | 500 ms | 50.0 ± 0.0% shorter |" in page
+
+
+@pytest.mark.parametrize(("own", "speed"), [(0.8, "1.2×"), (1.0, "tie"), (1.25, "0.80×")])
+def test_chart_follows_the_results(tmp_path, own, speed):
+    times = {"hora": [own] * 2, "DDP on Gloo": [1.0] * 2, "Horovod": [3 * own] * 2}
+    figures = paired.Figures(times, packing_goals.PAIRS)
+    row = "step, 2 hosts, 10 Gbit/s, autocast"
+    outcome = Bench().measure(lambda bench: bench.record("packed-steps", row, figures))
+    tables = saved(tmp_path, outcome)
+    assert "](docs/overview-results.svg)" in report.render(tables)[report.README]
     overview.draw_chart(tables, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text()
-    assert all(f">{text}<" in chart for text in (speed, "3.0×", "1 core, 10 Gbit/s"))
+    assert all(f">{text}<" in chart for text in (speed, "3.0×", "10 Gbit/s, autocast"))
+
+
+def test_chart_is_measured_with_the_default_settings_of_glibc(packed_steps):
+    tables = Bench().measure(GOALS["T16"]).tables
+    assert tuple(overview.measured_cases(tables)) == overview.CASES
+    calls = step_timing.start_job.call_args_list
+    assert {call.kwargs["keeps_freed_memory"] for call in calls} == {False}
 
 
 def test_readme_shows_all_of_its_cases():
