@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import timeit
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,7 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-from benchmarks.algorithms.calls import bytes_sent_by, seconds_of
+from benchmarks.algorithms.calls import bytes_sent_by
 from benchmarks.algorithms.plot_learning_curves import COMPUTE_ONLY, CURVES, Record
 from benchmarks.cluster.ranks import JobError
 from benchmarks.goals.algorithm_goals import two_hosts
@@ -114,7 +115,7 @@ class Training:
 def compute_seconds() -> float:
     """Returns the minimum step time, which is least affected by other load on the CPU."""
     training = Training({}, seed=0, local=True)
-    return min(seconds_of(training.step) for _ in range(500))
+    return min(timeit.repeat(training.step, number=1, repeat=500))
 
 
 def learning_curve(variant: str, seed: int) -> list[Record]:
@@ -123,7 +124,7 @@ def learning_curve(variant: str, seed: int) -> list[Record]:
     megabytes = 0.0
     records = []
     for steps in EVAL_STEPS:
-        megabytes += hvd.metric_average(bytes_sent_by(partial(training.run, steps), "eth0") / 1e6)
+        megabytes += hvd.metric_average(bytes_sent_by(partial(training.run, steps)) / 1e6)
         record = {"variant": variant, "steps": steps, "megabytes": megabytes}
         records.append(record | {"accuracy": training.test_accuracy()})
     return records

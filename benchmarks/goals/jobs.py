@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import shlex
 import signal
 import socket
@@ -23,6 +24,7 @@ from benchmarks.cluster.ranks import TIMEOUT_S, JobError, Ranks, fork_ranks
 from benchmarks.goals import peers, worker
 from benchmarks.goals.results import ROOT
 
+SERVER_PORT = 29_750
 HOROVOD_CYCLE_MS = 1  # Horovod's default
 QUIET = {"HORA_LOG_LEVEL": "error"}  # every job on emulated hosts would describe its start
 # In a training step, all libraries have these variables. glibc would otherwise return the step's
@@ -64,7 +66,7 @@ class JobSpec:
     variables: tuple[tuple[str, str], ...] = ()
     link: Link | None = None  # if set, the ranks are on two hosts, each with half of the cores
     ranks: tuple[int, ...] = (1, 1)  # on each host; without a link, all of them share this host
-    servers: int = 0  # parameter servers, only without a link
+    servers: int = 0  # parameter servers; with a link, at most one per host
     shares_cores: bool = False  # whether each of those hosts may use all cores
     mpi: str = ""  # the MPI implementation that the ranks use in place of hora
     is_horovod: bool = False  # whether the ranks use the real Horovod in place of hora
@@ -142,8 +144,25 @@ class JobPool(ExitStack):
             command = [*on_h1, *_command(spec, hosts, "--log-level=error")]
             return self.enter_context(_launch(command, sum(spec.ranks), Ranks()))
         variables = QUIET | dict(spec.variables)
+        if spec.servers:
+            variables |= self._start_servers(network, spec)
         ranks = fork_ranks(network, spec.ranks, variables, divides_cores=not spec.shares_cores)
         return self.enter_context(ranks)
+
+    def _start_servers(self, network: Network, spec: JobSpec) -> dict[str, str]:
+        """Starts each parameter server on its own host, and returns the variables for the ranks."""
+        secret = self.enter_context(tempfile.NamedTemporaryFile("w"))  # noqa: SIM115
+        print(secrets.token_hex(32), file=secret, flush=True)
+        variables = dict(spec.variables, HORA_SECRET_FILE=secret.name)
+        addresses = []
+        for host in network.names[: spec.servers]:
+            addresses.append(f"{network.address(host)}:{SERVER_PORT}")
+            program = [sys.executable, "-m", "hora.cli", "server", "--listen", addresses[-1]]
+            prefix = ["taskset", "-c", ",".join(map(str, network.cores(host)))]
+            prefix += ["env", *map("=".join, variables.items())]
+            command = network.command(host, *prefix, *program)
+            self.callback(_terminate, subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        return variables | {"HORA_SERVERS": ",".join(addresses)}
 
 
 def _command(spec: JobSpec, *horarun_options: str) -> list[str]:

@@ -18,9 +18,11 @@ from support.package import manual
 
 pytest.importorskip("torch")
 
+from benchmarks.algorithms import learning_curves
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
+from benchmarks.goals.algorithm_goals import two_hosts
 from benchmarks.goals.many_core_goals import CASES, EIGHT_CORES, STEP, hosts_with_many_cores
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.packing_goals import packed_gradients
@@ -135,6 +137,19 @@ def test_packing_goal_measures_weighted_steps_and_the_hook_of_ddp():
     (sent,) = (row.values for row in outcome.tables["packed-bytes"].values())
     assert sent.keys() == {"hora", DDP_ON_HORA, DDP_ON_GLOO, GLOO_BF16}
     assert sent[GLOO_BF16] / sent[DDP_ON_GLOO] == pytest.approx(0.5, abs=0.1)
+
+
+def test_learning_curve_counts_the_bytes_of_a_training_that_learns():
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with jobs.JobPool() as pool:
+        job = pool.get(dataclasses.replace(two_hosts(1000), servers=2))
+        assert job.call(learning_curves.compute_seconds)[0] > 0
+        last = job.call(learning_curves.learning_curve, "synchronous", 0)[0][-1]
+    # In each step, a host's two ranks push half of their 0.34 MB of gradients to the other host,
+    # and its server returns as much. Zeros and packing reduce that.
+    assert 0.5 < last["megabytes"] / (2 * 0.34 * last["steps"]) < 1.1
+    assert last["accuracy"] > 0.85
 
 
 def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):
