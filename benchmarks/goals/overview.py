@@ -51,8 +51,9 @@ def _restart_sentence(tables: Tables) -> str:
     if not (row := tables.get("restarts", {}).get(RESTART_CASE)):
         return ""
     return (
-        f"After the loss of a rank, a Hugging Face `Trainer` resumes in {row.values['hora']:.1f} s "
-        f"under `horarun`, and in {row.values['torchrun']:.1f} s under torchrun."
+        "After the loss of a rank, a Hugging Face `Trainer` with a small BERT resumes in "
+        f"{row.values['hora']:.1f} s under `horarun`, and in "
+        f"{row.values['torchrun']:.1f} s under torchrun."
     )
 
 
