@@ -30,7 +30,7 @@ def test_job_recovers_from_a_rank_that_is_lost_in_a_compiled_function(tmp_path, 
 @pytest.mark.parametrize(
     "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax", "torch")]
 )
-@pytest.mark.allow_stderr("the ranks train different models")
+@pytest.mark.allow_stderr("the ranks train different models", "PeerFailedError")
 def test_reset_callback_matches_the_warm_up_step_of_a_new_rank(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
     launcher = horarun("--min-np=2", "--spares=0")

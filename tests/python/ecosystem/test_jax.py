@@ -20,5 +20,6 @@ def test_operations(tmp_path):
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.allow_stderr("All ranks must pass the same shape")  # JAX logs the planned error
 def test_collectives_under_jit_and_grad(tmp_path):
     run(HORARUN, str(Path(__file__).with_name("jax_program.py")), tmp_path)

@@ -151,6 +151,7 @@ def test_api_on_two_ranks_with_keras_2(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "backend", [pytest.param(name, marks=needs(name)) for name in ("tensorflow", "jax")]
 )
+@pytest.mark.allow_stderr("PeerFailedError")  # the framework logs the error of a callback
 def test_elastic_fit_matches_an_uninterrupted_run(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
     run(horarun("--min-np", "2"), ELASTIC, tmp_path)
@@ -158,6 +159,7 @@ def test_elastic_fit_matches_an_uninterrupted_run(tmp_path, monkeypatch, backend
 
 @needs("keras", "tensorflow")
 @pytest.mark.timeout(400)
+@pytest.mark.allow_stderr("PeerFailedError")  # the framework logs the error of a callback
 def test_stages_of_keras_and_tensorflow_states_recover(tmp_path, monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "tensorflow")
     run(horarun("--min-np", "2"), STAGES, tmp_path)

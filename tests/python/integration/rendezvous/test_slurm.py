@@ -228,7 +228,8 @@ def test_commands_of_the_manual(slurm, tmp_path):
             check(command, out)
 
 
-_CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
+# scancel belongs to the step that it ends, and can then fail. The surviving slots show its effect.
+_CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID || true'"
 
 
 @pytest.mark.parametrize(
