@@ -393,6 +393,7 @@ def test_exit_waits_for_allocation_in_progress():
     assert (result.returncode, result.stdout) == (0, "allocated\n"), result.stderr
 
 
+@pytest.mark.allow_stderr("aborted: out of memory: .* Python is shutting down")
 def test_allocation_after_exit_hooks_fails():
     result = run(PREAMBLE + ALLOCATE_AFTER_EXIT_HOOKS)
     assert result.returncode == 0 and "Python is shutting down" in result.stdout, result.stderr
