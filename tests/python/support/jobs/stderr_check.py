@@ -40,6 +40,8 @@ _DELAYS = (
     r"could not measure the racks of the hosts, which may be busy",
 )
 _TRACEBACK = "Traceback (most recent call last):"
+# After its ranks have ended, torchrun logs this and a traceback if the store's agent exits first.
+_EXIT_BARRIER = "Error waiting on exit barrier"
 _EXCEPTION = re.compile(r"(?:[\w<>]+\.)*_?[A-Z]\w*(?::|$)")
 _ALWAYS_A_PROBLEM = re.compile(r"Exception ignored|\bhora(?:\[rank \d+\])? warning: ")
 _PYTHON_WARNING = re.compile(r":\d+: \w*Warning: ")
@@ -55,6 +57,8 @@ def find_problems(stderr: str) -> list[str]:
     problems = []
     for index, line in enumerate(lines):
         if line.endswith(_TRACEBACK):
+            if index > 0 and _EXIT_BARRIER in lines[index - 1]:
+                continue
             problems.append(_exception_line(line.removesuffix(_TRACEBACK), lines[index + 1 :]))
         elif _is_problem(line) and not _matches(_DELAYS, line):
             problems.append(line)

@@ -74,3 +74,13 @@ def test_interleaved_tracebacks_are_reported_by_their_exceptions():
         "hora.errors.PeerFailedError: rank 0 has ended",
         "Traceback (most recent call last):",
     ]
+
+
+def test_traceback_of_torchruns_exit_barrier_is_no_problem():
+    lines = [
+        "E0104 api.py:1] Error waiting on exit barrier. Elapsed: 0.1 seconds",
+        "E0104 api.py:1] Traceback (most recent call last):",
+        "E0104 api.py:1] torch.distributed.DistNetworkError: Failed to recv, got 0 bytes",
+    ]
+    assert find_problems("\n".join(lines)) == []
+    assert len(find_problems("\n".join(lines[1:]))) == 1
