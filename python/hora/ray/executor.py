@@ -163,7 +163,7 @@ class RayExecutor:
         return group.submit(lambda _: fn(*args or (), **kwargs or {}))
 
     def shutdown(self) -> None:
-        """Kills the actors."""
+        """Kills the actors. If hora is still initialized there, they get 5 s to shut it down."""
         self._is_started = False
         self._group.shutdown()
 

@@ -26,6 +26,9 @@ from hora.ray_spark.cluster_task import (
     rank_session,
 )
 
+# How long shutdown waits for the actors to end their session. A busy actor cannot end it.
+_END_TIMEOUT_S = 5
+
 
 class _RankActor:
     """An actor that runs one rank. ``hora.init()`` works between ``begin`` and ``end``."""
@@ -128,7 +131,11 @@ class FixedGroup:
         return [actor.call.remote(function, becomes_executable) for actor in self._actors[:count]]
 
     def shutdown(self) -> None:
-        """Kills the actors."""
+        """Ends the session of the idle actors, and kills all actors."""
+        # A killed actor would leave the file of its job key, and can print a traceback.
+        if self._in_session and ray.is_initialized():
+            endings = self._end_session()
+            ray.wait(endings, num_returns=len(endings), timeout=_END_TIMEOUT_S)
         for actor in self._actors:
             ray.kill(actor)
         self._actors = []

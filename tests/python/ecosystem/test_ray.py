@@ -6,6 +6,7 @@ import logging
 import os
 import re
 import runpy
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -220,6 +221,29 @@ def test_actors_have_the_hash_seed_0_or_that_of_the_user(tmp_path):
     run(ALONE, __file__, tmp_path, "hash", deadline_s=280)
 
 
+def check_shutdown() -> None:
+    import hora.ray
+
+    executor = hora.ray.RayExecutor(hora.ray.RayExecutor.create_settings(), num_workers=2)
+    executor.start()
+    executor.run(work, [1])
+    key_files = executor.run(report, ["HORA_SECRET_FILE"])
+    assert all(map(os.path.exists, key_files))
+    executor.shutdown()
+    assert not any(map(os.path.exists, key_files))
+
+    executor.start()
+    key_files = executor.run(report, ["HORA_SECRET_FILE"])
+    executor.run_remote(signal.pause)
+    executor.shutdown()  # returns although the actors are busy
+    for path in key_files:
+        Path(path).unlink(missing_ok=True)
+
+
+def test_shutdown_ends_the_session_of_idle_actors_and_kills_busy_ones(tmp_path):
+    run(ALONE, __file__, tmp_path, "shutdown", deadline_s=280)
+
+
 def check_early_return() -> None:
     import hora.ray
     from hora.errors import HoraError
@@ -275,6 +299,8 @@ if __name__ == "__main__":
         check_stages(sys.argv[1])
     elif sys.argv[2:] == ["return"]:
         check_early_return()
+    elif sys.argv[2:] == ["shutdown"]:
+        check_shutdown()
     elif len(sys.argv) > 2:
         runpy.run_path(sys.argv[2], run_name="__main__")
     else:
