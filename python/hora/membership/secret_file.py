@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -36,3 +38,13 @@ def write_secret_to_memfd(key: str) -> str:
     os.fchmod(descriptor, 0o600)
     os.write(descriptor, key.encode())
     return f"/proc/{os.getpid()}/fd/{descriptor}"
+
+
+@contextlib.contextmanager
+def temporary_secret_file(key: str) -> Iterator[str]:
+    """Yields the path of an in-memory file with ``key``. A killed process does not leave it."""
+    path = write_secret_to_memfd(key)
+    try:
+        yield path
+    finally:
+        os.close(int(os.path.basename(path)))

@@ -132,7 +132,7 @@ class FixedGroup:
 
     def shutdown(self) -> None:
         """Ends the session of the idle actors, and kills all actors."""
-        # A killed actor would leave the file of its job key, and can print a traceback.
+        # An actor that is killed during its session can print a traceback.
         if self._in_session and ray.is_initialized():
             endings = self._end_session()
             ray.wait(endings, num_returns=len(endings), timeout=_END_TIMEOUT_S)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,7 +24,7 @@ from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
 from hora.membership.launchers.cluster_task import encode_endpoint
 from hora.membership.offers import server_address
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
-from hora.membership.secret_file import Secret
+from hora.membership.secret_file import Secret, temporary_secret_file
 from hora.membership.store import INTERFACES, start_store
 from hora.membership.topology import HostLayout
 
@@ -101,10 +100,8 @@ def rank_session(key: str, rank: int, variables: Mapping[str, str]) -> Iterator[
     topology = layout.place(rank)
     master = variables["MASTER_ADDR"], int(variables["MASTER_PORT"])
     host = HostEnvironment(layout, topology.host, os.uname().nodename, *master, horovod=True)
-    with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # mode 0600
-        file.write(key)
-        file.flush()
-        own = {**launcher_variables(host, topology), SECRET_FILE: file.name}
+    with temporary_secret_file(key) as path:
+        own = {**launcher_variables(host, topology), SECRET_FILE: path}
         with job_environment({**own, **variables}):
             yield
 

@@ -221,7 +221,7 @@ def test_actors_have_the_hash_seed_0_or_that_of_the_user(tmp_path):
     run(ALONE, __file__, tmp_path, "hash", deadline_s=280)
 
 
-def check_shutdown(folder: str) -> None:
+def check_shutdown() -> None:
     import hora.ray
 
     executor = hora.ray.RayExecutor(hora.ray.RayExecutor.create_settings(), num_workers=2)
@@ -232,7 +232,7 @@ def check_shutdown(folder: str) -> None:
     executor.shutdown()
     assert not any(map(os.path.exists, key_files))
 
-    executor.start(extra_env_vars={"TMPDIR": folder})  # for the files that these actors leave
+    executor.start()
     executor.run_remote(signal.pause)
     executor.shutdown()  # returns although the actors are busy
 
@@ -298,7 +298,7 @@ if __name__ == "__main__":
     elif sys.argv[2:] == ["return"]:
         check_early_return()
     elif sys.argv[2:] == ["shutdown"]:
-        check_shutdown(sys.argv[1])
+        check_shutdown()
     elif len(sys.argv) > 2:
         runpy.run_path(sys.argv[2], run_name="__main__")
     else:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 import multiprocessing
 import os
+import signal
 import sys
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 from hora.core.ops import SequenceCounter, save_sequence_counters
@@ -88,6 +90,37 @@ def environment():
 
 def test_ranks_get_the_variables_of_torchrun_and_horovod(call):
     check_variables([future.result() for future in call(environment)], HOSTS, horovod=True)
+
+
+def describe_key_file():
+    path = Path(os.environ["HORA_SECRET_FILE"])
+    return path, path.read_text()
+
+
+def test_key_file_ends_with_the_call():
+    task = ClusterTask.create(describe_key_file, [], {}, 2)
+    with closing(RendezvousHost(task.key, HOSTS)) as rendezvous:
+        path, key = task.run_as_rank(0, rendezvous.variables)
+        assert key == task.key
+        assert not path.exists()
+
+
+def report_key_file_and_die(report):
+    report.symlink_to(os.environ["HORA_SECRET_FILE"])
+    signal.raise_signal(signal.SIGKILL)
+
+
+def test_killed_worker_leaves_no_key_file(tmp_path):
+    report = tmp_path / "key"
+    task = ClusterTask.create(report_key_file_and_die, [report], {}, 2)
+    with closing(RendezvousHost(task.key, HOSTS)) as rendezvous:
+        spawn = multiprocessing.get_context("spawn")
+        worker = spawn.Process(target=task.run_as_rank, args=(0, rendezvous.variables))
+        worker.start()
+        worker.join()
+    assert worker.exitcode == -signal.SIGKILL
+    assert report.is_symlink()
+    assert not report.exists()
 
 
 class ReportingWorker:
