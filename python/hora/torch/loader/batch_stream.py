@@ -115,7 +115,7 @@ class BatchStream:
         ranks, digests, depths, starts = zip(*received, strict=True)
         number, self._length, progress, message = starts[0]
         position.states, position.read, position.yielded, position.checksum = progress
-        self._pass_name = f"{self._name}.pass {number}"
+        self._pass_name = f"{self._name}.iteration {number}"
         self._receive(message)
         different = [rank for rank, each in zip(ranks, digests, strict=True) if each != digests[0]]
         if digests[0] and different:
