@@ -221,6 +221,14 @@ def test_actors_have_the_hash_seed_0_or_that_of_the_user(tmp_path):
     run(ALONE, __file__, tmp_path, "hash", deadline_s=280)
 
 
+def is_key_file(path: str) -> bool:
+    """The path names a descriptor, whose number the actor can reuse after its session."""
+    try:
+        return "hora-secret" in os.readlink(path)
+    except OSError:
+        return False
+
+
 def check_shutdown() -> None:
     import hora.ray
 
@@ -228,9 +236,9 @@ def check_shutdown() -> None:
     executor.start()
     executor.run(work, [1])
     key_files = executor.run(report, ["HORA_SECRET_FILE"])
-    assert all(map(os.path.exists, key_files))
+    assert all(map(is_key_file, key_files))
     executor.shutdown()
-    assert not any(map(os.path.exists, key_files))
+    assert not any(map(is_key_file, key_files))
 
     executor.start()
     executor.run_remote(signal.pause)
