@@ -56,7 +56,8 @@ class _ActorHandle:
         return _future_of(self._actor.call.remote(task, variables))
 
     def kill(self) -> None:
-        ray.kill(self._actor)
+        if ray.is_initialized():  # otherwise ray.kill would start a new cluster
+            ray.kill(self._actor)
 
 
 def _future_of(ref: Any) -> Future[Any]:

@@ -132,17 +132,18 @@ class FixedGroup:
 
     def shutdown(self) -> None:
         """Ends the session of the idle actors, and kills all actors."""
-        # An actor that is killed during its session can print a traceback.
-        if self._in_session and ray.is_initialized():
-            endings = self._end_session()
-            ray.wait(endings, num_returns=len(endings), timeout=_END_TIMEOUT_S)
-        for actor in self._actors:
-            ray.kill(actor)
+        # After ray.shutdown(), the actors are gone, and a call of Ray would start a new cluster.
+        if ray.is_initialized():
+            if self._in_session:  # an actor that is killed in a session can print a traceback
+                endings = self._end_session()
+                ray.wait(endings, num_returns=len(endings), timeout=_END_TIMEOUT_S)
+            for actor in self._actors:
+                ray.kill(actor)
+            if self._own_placement is not None:
+                remove_placement_group(self._own_placement)
         self._actors = []
         self._in_session = False
-        if self._own_placement is not None:
-            remove_placement_group(self._own_placement)
-            self._own_placement = None
+        self._own_placement = None
 
     def _begin_session(self) -> None:
         if self._in_session:

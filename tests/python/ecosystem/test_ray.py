@@ -250,6 +250,29 @@ def test_shutdown_ends_the_session_of_idle_actors_and_kills_busy_ones(tmp_path):
     run(ALONE, __file__, tmp_path, "shutdown", deadline_s=280)
 
 
+def check_late_shutdown() -> None:
+    import hora.ray
+    import ray
+
+    settings = hora.ray.RayExecutor.create_settings()
+    executors = [
+        hora.ray.RayExecutor(settings, num_workers=1),
+        hora.ray.RayExecutor(settings, min_workers=1, max_workers=1),
+    ]
+    for executor in executors:
+        executor.start()
+        executor.run(os.getpid)
+    ray.shutdown()
+    for executor in executors:
+        executor.shutdown()
+        assert not ray.is_initialized()
+
+
+@pytest.mark.allow_stderr("Exception ignored .* rank_session", "SystemExit")  # of the killed actor
+def test_shutdown_after_that_of_ray_does_not_start_ray_again(tmp_path):
+    run(ALONE, __file__, tmp_path, "late shutdown", deadline_s=280)
+
+
 def check_early_return() -> None:
     import hora.ray
     from hora.errors import HoraError
@@ -307,6 +330,8 @@ if __name__ == "__main__":
         check_early_return()
     elif sys.argv[2:] == ["shutdown"]:
         check_shutdown()
+    elif sys.argv[2:] == ["late shutdown"]:
+        check_late_shutdown()
     elif len(sys.argv) > 2:
         runpy.run_path(sys.argv[2], run_name="__main__")
     else:
