@@ -96,6 +96,8 @@ def control_plane(folder: Path) -> Iterator[Kubectl]:
             f"--kubeconfig={config}",
             "--leader-elect=false",
             "--node-startup-grace-period=1h",  # no kubelet reports the state of a node
+            # If it finds that no node is ready, the monitor removes the taints that a test has set.
+            "--node-monitor-period=1h",
             "--secure-port=0",
             "--controllers=" + ",".join(f"{x}-controller" for x in _CONTROLLERS),
         )
