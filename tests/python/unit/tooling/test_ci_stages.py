@@ -262,7 +262,7 @@ def test_stage_has_passed_on_neither_version_of_a_file_that_changes_meanwhile():
     assert "fuzz" in due_stages()
 
 
-@pytest.mark.allow_stderr(r"CalledProcessError: Command .\[.git.")
+@pytest.mark.allow_stderr(r"CalledProcessError: Command .?\[.git.")
 def test_stage_runs_without_a_record_if_git_fails():
     record_pass(*STAGES)
     write("bin/git", "#!/bin/sh\nexit 1\n")
