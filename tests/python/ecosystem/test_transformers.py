@@ -22,7 +22,6 @@ from regression import (
     needs,
     run,
 )
-from support.jobs.stderr_check import ANY_TRACEBACK
 
 pytestmark = [pytest.mark.full, needs("transformers", "accelerate")]
 
@@ -69,7 +68,7 @@ def test_ranks_match_single_process(tmp_path):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.allow_stderr(ANY_TRACEBACK)
+@pytest.mark.allow_stderr("PeerFailedError")
 def test_restart_example_equals_an_uninterrupted_run(tmp_path):
     pytest.importorskip("sklearn")
     launcher = horarun("--replace-gloo", "--max-restarts", "1")
