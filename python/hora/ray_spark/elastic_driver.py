@@ -63,6 +63,7 @@ class _Worker(Rank):
     remote: RemoteWorker = field(kw_only=True)
     node: str = ""  # the address of its host, once it is scheduled
     result: Future[Any] = field(default_factory=Future)  # the result of ``call``
+    message: Future[str] = field(default_factory=Future)  # the result of the latest ``receive``
     group_rank: int = 0  # the rank in its latest generation
 
 
@@ -124,6 +125,8 @@ class ElasticDriver:
         self._callbacks = {}
         for worker in self._starting.values():
             self._controller.on_rank_started(worker)
+        # Otherwise a late ``receive`` of the previous job could take a message of the new channel.
+        wait([worker.message for worker in self.ranks])
         for worker in self.ranks:
             self._open_channel(worker.slot, worker.remote)
         self.ranks = []
@@ -252,7 +255,8 @@ class ElasticDriver:
         return launcher_variables(host, replace(topology, rank=worker.slot, size=size))
 
     def _receive(self, worker: _Worker) -> None:
-        self._callbacks[worker.remote.invoke("receive")] = partial(self._on_message, worker)
+        worker.message = worker.remote.invoke("receive")
+        self._callbacks[worker.message] = partial(self._on_message, worker)
 
     def _on_message(self, worker: _Worker, future: Future[str]) -> None:
         with contextlib.suppress(WorkerLostError):

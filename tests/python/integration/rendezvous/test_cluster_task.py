@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import signal
 import sys
+import threading
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -149,6 +150,31 @@ def test_elastic_ranks_get_the_variables_of_torchrun_and_horovod():
     environments = driver.run(ClusterTask.create(environment, [], {}, 8))
     check_variables(environments, ["a", "b", "b"], horovod=True)
     assert environments[0]["MASTER_ADDR"] == "a"
+
+
+class DistantWorker(ReportingWorker):
+    """A worker that runs each ``receive`` only after its function has returned."""
+
+    def __init__(self, key, host):
+        super().__init__(key, host)
+        self._receiving = None
+
+    def invoke(self, method, *args):
+        if method == "open_channel" and self._receiving:
+            assert self._receiving.done(), "an earlier receive would read from the new channel"
+        if method != "receive":
+            return super().invoke(method, *args)
+        self._receiving = Future()
+        threading.Timer(0.2, self._receiving.set_result, [""]).start()  # the simulated latency
+        return self._receiving
+
+
+def test_next_elastic_job_loses_no_message_to_a_receive_of_the_previous_one():
+    logger = logging.getLogger(__name__)
+    driver = ElasticDriver(DistantWorker, lambda: {"a": 2}, ElasticSpec(2, max_size=2), logger)
+    for _ in range(2):
+        environments = driver.run(ClusterTask.create(environment, [], {}, 2))
+        assert [variables["RANK"] for variables in environments] == ["0", "1"]
 
 
 def test_worker_starts_each_job_like_a_new_process():
