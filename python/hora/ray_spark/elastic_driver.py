@@ -63,7 +63,7 @@ class _Worker(Rank):
     remote: RemoteWorker = field(kw_only=True)
     node: str = ""  # the address of its host, once it is scheduled
     result: Future[Any] = field(default_factory=Future)  # the result of ``call``
-    message: Future[str] = field(default_factory=Future)  # the result of the latest ``receive``
+    channel: int = field(kw_only=True)  # the number of its channel in the current job
     group_rank: int = 0  # the rank in its latest generation
 
 
@@ -93,6 +93,7 @@ class ElasticDriver:
         self._key = new_job_key()
         self._hosts: dict[int, str | None] = {}  # the wanted host of each slot
         self._new_slots = itertools.count()
+        self._new_channels = itertools.count()
         self._next_discovery = 0.0
         self._starting: dict[Future[str], _Worker] = {}  # keyed by the future of ``open_channel``
         self._callbacks: dict[Future[Any], Callable[[Future[Any]], None]] = {}
@@ -125,10 +126,8 @@ class ElasticDriver:
         self._callbacks = {}
         for worker in self._starting.values():
             self._controller.on_rank_started(worker)
-        # Otherwise a late ``receive`` of the previous job could take a message of the new channel.
-        wait([worker.message for worker in self.ranks])
         for worker in self.ranks:
-            self._open_channel(worker.slot, worker.remote)
+            self._open_channel(worker.slot, worker.remote, worker.location)
         self.ranks = []
         try:
             for slot in sorted(set(self._hosts) - {each.slot for each in self._starting.values()}):
@@ -213,9 +212,10 @@ class ElasticDriver:
 
     # --- worker events ---------------------------------------------------------------------------
 
-    def _open_channel(self, slot: int, remote: RemoteWorker) -> None:
-        worker = _Worker(slot, "not scheduled yet", False, remote=remote, group_rank=slot)
-        self._starting[remote.invoke("open_channel")] = worker
+    def _open_channel(self, slot: int, remote: RemoteWorker, location: str) -> None:
+        channel = next(self._new_channels)
+        worker = _Worker(slot, location, False, remote=remote, channel=channel, group_rank=slot)
+        self._starting[remote.invoke("open_channel", channel)] = worker
         self._controller.on_rank_started(worker)
 
     def _on_scheduled(self, worker: _Worker, future: Future[str]) -> None:
@@ -255,8 +255,8 @@ class ElasticDriver:
         return launcher_variables(host, replace(topology, rank=worker.slot, size=size))
 
     def _receive(self, worker: _Worker) -> None:
-        worker.message = worker.remote.invoke("receive")
-        self._callbacks[worker.message] = partial(self._on_message, worker)
+        message = worker.remote.invoke("receive", worker.channel)
+        self._callbacks[message] = partial(self._on_message, worker)
 
     def _on_message(self, worker: _Worker, future: Future[str]) -> None:
         with contextlib.suppress(WorkerLostError):
@@ -324,7 +324,8 @@ class ElasticDriver:
     def restart(self, slot: int) -> None:
         """Requests a new worker for ``slot``, unless discovery has removed the slot."""
         if slot in self._hosts:
-            self._open_channel(slot, self._start_worker(self._key, self._hosts[slot]))
+            remote = self._start_worker(self._key, self._hosts[slot])
+            self._open_channel(slot, remote, "not scheduled yet")
 
     def send(self, slot: int, message: protocol.Message) -> None:
         """Sends a message to a rank through its worker."""

@@ -51,9 +51,13 @@ class ElasticRank:
         self._store: native.StoreServer | None = None
         self._master_port: socket.socket | None = None
 
-    def open_channel(self) -> str:
-        """Creates the socket pair for the next ``call``. Returns the address of this host."""
+    def open_channel(self, number: int) -> str:
+        """Creates the socket pair for the next ``call``. Returns the address of this host.
+
+        ``number`` identifies the channel in ``receive``.
+        """
         self._channel, rank_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._numbered_channel = number, self._channel  # ``receive`` reads both atomically
         self._fd = rank_end.detach()  # hora.init() takes ownership
         self._send_assignment(RendezvousEndpoint.for_late_join(), HostLayout((1,)).place(0))
         return self._address
@@ -85,9 +89,13 @@ class ElasticRank:
         finally:
             self._channel.shutdown(socket.SHUT_RDWR)
 
-    def receive(self) -> str:
-        """Returns the rank's next encoded message, or "" after the function has finished."""
-        return self._channel.recv(protocol.MESSAGE_LIMIT_BYTES).decode()
+    def receive(self, number: int) -> str:
+        """Returns the next encoded message on a channel, or "" after its function has finished.
+
+        The last ``receive`` of a job can run after the next job has opened its channel.
+        """
+        current, channel = self._numbered_channel
+        return channel.recv(protocol.MESSAGE_LIMIT_BYTES).decode() if number == current else ""
 
     def send(self, packet: str) -> None:
         """Sends an encoded message to the rank."""

@@ -7,17 +7,25 @@ import multiprocessing
 import os
 import signal
 import sys
-import threading
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 from hora.core.ops import SequenceCounter, save_sequence_counters
 from hora.elastic.stages.replay import stages
-from hora.errors import ErrorReason, PeerFailedError, StallError, UsageError, WaitTimeoutError
+from hora.errors import (
+    ErrorReason,
+    HoraError,
+    PeerFailedError,
+    StallError,
+    UsageError,
+    WaitTimeoutError,
+)
 from hora.launch.options.job_spec import ElasticSpec
 from hora.membership.detect import detect
+from hora.membership.launcher_protocol import new_job_key
 from hora.membership.root_cause import classify_error, root_cause
 from hora.ray_spark.cluster_task import (
     ClusterTask,
@@ -25,7 +33,8 @@ from hora.ray_spark.cluster_task import (
     assign_ranks_by_host,
     job_environment,
 )
-from hora.ray_spark.elastic_driver import ElasticDriver
+from hora.ray_spark.elastic_driver import ElasticDriver, WorkerLostError
+from hora.ray_spark.elastic_rank import ElasticRank
 from support.launchers.launcher_variables import check_variables
 
 pytestmark = pytest.mark.extended
@@ -153,28 +162,52 @@ def test_elastic_ranks_get_the_variables_of_torchrun_and_horovod():
 
 
 class DistantWorker(ReportingWorker):
-    """A worker that runs each ``receive`` only after its function has returned."""
+    """A worker that runs no ``receive`` of a job until the next job has started."""
 
     def __init__(self, key, host):
         super().__init__(key, host)
-        self._receiving = None
+        self.rank = ElasticRank(key, host)
+        self.receives = []
 
     def invoke(self, method, *args):
-        if method == "open_channel" and self._receiving:
-            assert self._receiving.done(), "an earlier receive would read from the new channel"
+        if method == "open_channel":
+            self.rank.open_channel(*args)
         if method != "receive":
             return super().invoke(method, *args)
-        self._receiving = Future()
-        threading.Timer(0.2, self._receiving.set_result, [""]).start()  # the simulated latency
-        return self._receiving
+        self.receives.append(partial(self.rank.receive, *args))
+        return Future()
 
 
-def test_next_elastic_job_loses_no_message_to_a_receive_of_the_previous_one():
+def send_on_channel(packet):
+    os.write(int(os.environ["HORA_BOOTSTRAP_FD"]), packet.encode())
+
+
+def driver_of(worker):
     logger = logging.getLogger(__name__)
-    driver = ElasticDriver(DistantWorker, lambda: {"a": 2}, ElasticSpec(2, max_size=2), logger)
+    return ElasticDriver(lambda *_: worker, lambda: {"a": 1}, ElasticSpec(1, max_size=1), logger)
+
+
+def test_receive_of_the_previous_elastic_job_neither_delays_the_next_nor_takes_its_message():
+    worker = DistantWorker(new_job_key(), "a")
+    driver = driver_of(worker)
+    task = ClusterTask.create(send_on_channel, ["join"], {}, 1)
     for _ in range(2):
-        environments = driver.run(ClusterTask.create(environment, [], {}, 2))
-        assert [variables["RANK"] for variables in environments] == ["0", "1"]
+        driver.run(task)
+    worker.rank.call(task, {})
+    assert [receive() for receive in worker.receives] == ["", "join"]
+
+
+def test_warning_names_the_host_of_a_worker_that_died_between_elastic_jobs(caplog):
+    worker = ReportingWorker("", "a")
+    driver = driver_of(worker)
+    task = ClusterTask.create(environment, [], {}, 1)
+    driver.run(task)
+    lost = Future()
+    lost.set_exception(WorkerLostError("killed"))
+    worker.invoke = lambda *_: lost
+    with pytest.raises(HoraError):
+        driver.run(task)
+    assert caplog.messages[0] == "rank 0 (on a) has died: killed"
 
 
 def test_worker_starts_each_job_like_a_new_process():
