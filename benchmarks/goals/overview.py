@@ -51,6 +51,7 @@ def _restart_sentence(tables: Tables) -> str:
     if not (row := tables.get("restarts", {}).get(RESTART_CASE)):
         return ""
     return (
+        "**Recovery from memory.** "
         "After the loss of a rank, a Hugging Face `Trainer` with a small BERT resumes in "
         f"{row.values['hora']:.1f} s under `horarun`, and in "
         f"{row.values['torchrun']:.1f} s under torchrun."
