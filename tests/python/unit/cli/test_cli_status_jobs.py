@@ -81,7 +81,11 @@ def test_elastic_job_without_a_group_is_not_mistaken_for_another_job(capsys):
         "LOCAL_WORLD_SIZE": "2",
         "WORLD_SIZE": "7004",
     }
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=os.environ | environment) as rank:
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen(["cat"], env=os.environ | environment, **pipes) as rank:
+        # Popen can return before the kernel has filled /proc/PID/environ.
+        rank.stdin.write(b"\n")
+        rank.stdout.readline()
         assert main(["status", "--pid", str(rank.pid)]) == 1
     error = capsys.readouterr().err
     assert f"Process {rank.pid} (cat) belongs to an elastic job that has no group" in error
