@@ -7,6 +7,8 @@ Each rank saves its result, and a description of the backend that it used, in FO
 
 from __future__ import annotations
 
+import atexit
+import os
 import sys
 from pathlib import Path
 
@@ -215,5 +217,14 @@ def async_save(folder: Path) -> None:
     dist.destroy_process_group()
 
 
+def exit_without_finalization() -> None:
+    """A thread of Gloo aborts the process if it takes the GIL while Python is finalizing."""
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    os._exit(0)
+
+
 if __name__ == "__main__":
     globals()[sys.argv[2]](Path(sys.argv[1]))
+    if _gloo_groups:  # a run on hora exits normally
+        exit_without_finalization()
