@@ -73,7 +73,10 @@ def merge(target: Path, sources: Sequence[Path]) -> list[str]:
 
 def _may_be_replaced(target: Path) -> bool:
     """Returns whether ``target`` is missing, empty or the result of an earlier merge."""
-    if not target.exists() or not target.stat().st_size:
+    try:
+        if not target.stat().st_size:
+            return True
+    except FileNotFoundError:  # Path.exists would also hide an I/O error
         return True
     with target.open("rb") as file:
         if file.read(len(_MERGED_HEADER)) == _MERGED_HEADER.encode():

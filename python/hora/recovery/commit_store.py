@@ -254,15 +254,20 @@ def _new_bytes(size: int) -> torch.Tensor:
 
 
 def _map_files(directory: Path) -> Files:
-    files = {}
-    for path in directory.rglob("*"):
-        if path.is_file():
-            size = path.stat().st_size
-            files[str(path.relative_to(directory))] = (
-                torch.from_file(str(path), shared=False, size=size, dtype=torch.uint8, device="cpu")
-                if size
-                else _new_bytes(0)
-            )
+    """Maps the files below a directory. Unlike ``Path.rglob``, it skips none after an I/O error."""
+    files: Files = {}
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                inner = _map_files(directory / entry.name)
+                files |= {f"{entry.name}/{name}": data for name, data in inner.items()}
+            elif entry.is_file():
+                size = entry.stat().st_size
+                files[entry.name] = (
+                    torch.from_file(entry.path, False, size, dtype=torch.uint8, device="cpu")
+                    if size
+                    else _new_bytes(0)
+                )
     return files
 
 

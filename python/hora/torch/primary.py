@@ -2,38 +2,30 @@
 
 from __future__ import annotations
 
-import collections
-import contextlib
 import io
 import os
 import shutil
+import sys
+import tarfile
 import tempfile
 from typing import IO, Any
 
 import torch
 
 from hora import runtime
-from hora._internal.script_warnings import script_frames, warn
-from hora.elastic import arrival
+from hora._internal.script_warnings import warn
 from hora.elastic.stages.replay import stages
-from hora.errors import HoraError
-from hora.frameworks.objects import allgather_object
-from hora.membership import detect
-from hora.membership.root_cause import RANK_LOST
 from hora.torch.atomic_save import save_atomically
-from hora.torch.broadcast_file import NAME, BroadcastFile, open_on_primary
+from hora.torch.broadcast_file import BroadcastFile, open_on_primary
 from hora.torch.operations.devices import receiving_gpu
 from hora.torch.serialization import cuda_tensors_on_own_gpu
+from hora.torch.setup_files import load_in_setup
 
 __all__ = ["is_primary", "load_from_primary", "print_rank0", "save_on_primary"]
 
 FileLike = str | os.PathLike[str] | IO[bytes]
 
 _SAFETENSORS = ".safetensors"  # torch.load recognizes this format only by the name of the file
-
-# The calls outside of elastic functions, which a new process repeats. See _identify_call.
-_call_counts: collections.Counter[str] = collections.Counter()
-_loaded_paths: dict[str, str] = {}  # on rank 0
 
 
 def is_primary() -> bool:
@@ -60,8 +52,9 @@ def save_on_primary(
     leaves the previous checkpoint intact. An existing file keeps its mode. Unlike ``torch.save``,
     the rename replaces a symbolic link, and keeps the file to which the link has pointed.
 
-    If the file system cannot rename, or the directory is not writable, the temporary file is copied
-    into the existing one. If that fails, the temporary file is kept, and the error names it.
+    A full disk, an exhausted quota or an I/O error raises ``OSError``. Only if the file system
+    cannot rename, or the directory is not writable, is the temporary file copied into the existing
+    one. If the rename or the copy fails, the temporary file is kept, and the error names it.
 
     Only rank 0 should open a file for this call. Another rank that has opened one gets a warning,
     because it may have truncated what rank 0 has written.
@@ -73,7 +66,7 @@ def save_on_primary(
     if target is None or (path is not None and f is not None):
         raise TypeError("save_on_primary: give the file exactly once, as f or as path")
     if isinstance(target, str | os.PathLike):
-        save_atomically(os.fsdecode(target), lambda file: torch.save(obj, file, *args, **kwargs))
+        save_atomically(os.fsdecode(target), lambda file: _save(obj, file, args, kwargs))
     else:
         torch.save(obj, target, *args, **kwargs)
     return True
@@ -91,8 +84,8 @@ def load_from_primary(f: FileLike | None, *args: Any, **kwargs: Any) -> Any:
     further arguments. CUDA tensors arrive on each rank's own GPU, as they do in
     ``broadcast_object``. ``mmap`` has no effect.
 
-    A rank needs the memory that ``torch.load`` needs, and one block of at most 16 MiB. For a
-    safetensors file, it also writes a copy to its temporary directory.
+    A rank needs the memory that ``torch.load`` needs, and a buffer of at most 16 MiB. For a
+    safetensors file or PyTorch's old tar format, it also writes a copy to its temporary directory.
 
     The call may precede an elastic function. Rank 0 then reads the file again for each process that
     joins the job. If that is impossible, or if a rank fails during the call, a process reads its
@@ -106,14 +99,25 @@ def load_from_primary(f: FileLike | None, *args: Any, **kwargs: Any) -> Any:
     if stages.is_in_setup:
         stages.has_optional_broadcasts = True
         with stages.optional_collectives():
-            return _load_in_setup(f, args, kwargs)
+            return load_in_setup(f, lambda file: _load(file, args, kwargs))
     with open_on_primary(f) as file:
         return _load(file, args, kwargs)
 
 
+def _save(obj: Any, file: IO[bytes], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Calls ``torch.save``, whose zip writer hides a failed write behind "unexpected pos"."""
+    handled = sys.exc_info()[1]  # the script may save in an except clause
+    try:
+        torch.save(obj, file, *args, **kwargs)
+    except RuntimeError as error:
+        if isinstance(error.__context__, OSError) and error.__context__ is not handled:
+            raise error.__context__ from None
+        raise
+
+
 def _load(f: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    if isinstance(f, BroadcastFile) and f.path.endswith(_SAFETENSORS):
-        with tempfile.NamedTemporaryFile(suffix=_SAFETENSORS) as copy:
+    if isinstance(f, BroadcastFile) and (suffix := _suffix_of_copy(f)):
+        with tempfile.NamedTemporaryFile(suffix=suffix) as copy:
             shutil.copyfileobj(f, copy)
             copy.flush()
             return _load(copy.name, args, kwargs)
@@ -136,61 +140,17 @@ def _load(f: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return torch.load(f, *args, **kwargs)
 
 
-def _load_in_setup(f: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Loads the file in a process that may be new, while the others wait in an elastic call."""
-    call = _identify_call()
-    if is_primary() and isinstance(f, str | os.PathLike):
-        _loaded_paths[call] = os.path.join(os.getcwd(), os.fsdecode(f))
-    start = None
-    with contextlib.suppress(AttributeError, OSError, ValueError):  # f is no seekable file
-        start = f.tell()
+def _suffix_of_copy(file: BroadcastFile) -> str | None:
+    """Returns the suffix of a format that ``torch.load`` reads only from a file on disk."""
+    if file.path.endswith(_SAFETENSORS):
+        return _SAFETENSORS
+    header = file.read(tarfile.BLOCKSIZE)
+    file.seek(0)
     try:
-        if arrival.request_file() or _agree_on_file(call)[0]:
-            with open_on_primary(f) as file:
-                return _load(file, args, kwargs)
-    except RANK_LOST:  # the next elastic call forms a new group
-        if f is None or not detect.is_elastic():
-            raise
-        if start is not None:
-            f.seek(start)
-    if f is None:
-        raise FileNotFoundError(
-            f"load_from_primary: rank {runtime.rank()} has joined a running job, whose rank 0 "
-            "cannot read the file of this call again. Pass a path on all ranks, or move the call "
-            "into the elastic function"
-        )
-    return _load(f, args, kwargs)
-
-
-def _identify_call() -> str:
-    """Returns the lines of the script's stack, and how often they have made the call."""
-    lines = " ".join(f"{each.f_code.co_name}:{each.f_lineno}" for each in script_frames())
-    _call_counts[lines] += 1
-    return f"{lines} #{_call_counts[lines]}"
-
-
-def _agree_on_file(call: str | None) -> tuple[bool, str | None]:
-    """Returns whether rank 0 provides the file, and its path if this rank has loaded it before.
-
-    Collective. A new process passes its call, and a rank in an elastic call passes None.
-    """
-    calls = allgather_object(call, f"{NAME}.call", allow_pickle=False)
-    path = _loaded_paths.get(next(filter(None, calls)))
-    is_readable = call is not None or (path is not None and os.path.isfile(path))
-    return allgather_object(is_readable, f"{NAME}.found", allow_pickle=False)[0], path
-
-
-def _serve_new_process() -> None:
-    """Takes part in the ``load_from_primary`` of a new process, and discards the bytes."""
-    is_provided, path = _agree_on_file(None)
-    if is_provided:
-        try:
-            with open_on_primary(path):
-                pass
-        except HoraError:
-            raise
-        except Exception:  # the new process raises the same error
-            return
+        tarfile.TarInfo.frombuf(header, tarfile.ENCODING, "surrogateescape")
+    except tarfile.HeaderError:
+        return None
+    return ".tar"
 
 
 def _warn_if_opened(target: object) -> None:
@@ -203,6 +163,3 @@ def _warn_if_opened(target: object) -> None:
             "path instead, or open and save the file under 'if hvd.is_primary():'",
             RuntimeWarning,
         )
-
-
-arrival.set_file_server(_serve_new_process)

@@ -10,6 +10,7 @@ import pickle
 import random
 import re
 import stat
+import tarfile
 import warnings
 from pathlib import Path
 
@@ -17,6 +18,7 @@ import numpy
 import pytest
 import torch
 from hora.errors import UsageError
+from hora.torch import broadcast_file
 
 pytestmark = pytest.mark.once
 
@@ -25,6 +27,13 @@ pytestmark = pytest.mark.once
 def folder(hvd, tmp_path):
     (own := tmp_path / f"rank{hvd.rank()}").mkdir()
     return own
+
+
+@pytest.fixture
+def small_blocks(monkeypatch):
+    """Divides a file of more than 64 KiB into blocks."""
+    for name, size in {"BUFFER": 1 << 16, "TAIL": 100, "BLOCK": 30_000}.items():
+        monkeypatch.setattr(broadcast_file, f"_{name}_BYTES", size)
 
 
 def test_only_rank_0_saves_and_a_failed_save_keeps_the_file(hvd, tmp_path_factory):
@@ -100,6 +109,19 @@ def test_failed_write_in_place_keeps_the_complete_file(hvd, folder, monkeypatch)
         assert torch.load(kept) == 2
 
 
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
+@pytest.mark.parametrize(
+    "call", ["hora.torch.atomic_save._create_temporary", "os.fsync", "os.replace"]
+)
+def test_disk_error_is_raised_and_keeps_the_checkpoint(hvd, folder, monkeypatch, call, number):
+    torch.save(1, path := folder / "model.pt")
+    monkeypatch.setattr(call, failing(number))
+    if hvd.rank() == 0:
+        with pytest.raises(OSError, match=os.strerror(number)):
+            hvd.save_on_primary(2, path)
+    assert torch.load(path) == 1
+
+
 @pytest.mark.parametrize("is_link", [False, True], ids=["descriptor", "link like stdout"])
 def test_save_writes_a_file_whose_directory_is_not_writable(hvd, folder, is_link):
     with open(folder / "model.pt", "wb") as file:
@@ -151,7 +173,7 @@ def test_every_rank_loads_what_was_saved_last(hvd, folder):
 
 
 @pytest.mark.parametrize("is_zip", [True, False], ids=["zip", "legacy"])
-def test_ranks_may_read_different_parts_of_a_file(hvd, folder, is_zip):
+def test_ranks_may_read_different_parts_of_a_file(hvd, folder, small_blocks, is_zip):
     saved = list(torch.arange(600_000.0).split([1, 299_999, 300_000]))
     saved = [each.clone() for each in saved]
     hvd.save_on_primary(saved, folder / "model.pt", _use_new_zipfile_serialization=is_zip)
@@ -175,7 +197,59 @@ def test_load_needs_little_more_memory_than_the_tensors(hvd, folder):
     assert kilobytes("VmHWM") - before < 1.25 * 80 * 1024
 
 
-def test_every_rank_raises_an_error_in_the_middle_of_the_file(hvd):
+def load_mebibytes(hvd, count):
+    saved = [torch.full((1 << 18,), float(index)) for index in range(count)]
+    hvd.save_on_primary(saved, file := io.BytesIO())
+    file.seek(0)
+    assert torch.equal(torch.stack(hvd.load_from_primary(file)), torch.stack(saved))
+
+
+def test_small_file_needs_three_collectives(hvd, engine):
+    load_mebibytes(hvd, 15)
+    assert len(engine.calls) == 3  # two for the size, and one for the bytes
+
+
+def test_large_file_is_sent_once_with_several_blocks_in_flight(hvd, engine, monkeypatch):
+    in_flight, at_waits = {}, []
+    start = broadcast_file.broadcast_async_
+
+    def start_and_record(tensor, root_rank, name):
+        handle = start(tensor, root_rank, name=name)
+        in_flight[name] = tensor.nbytes
+
+        def wait():
+            at_waits.append((len(in_flight), sum(in_flight.values())))
+            del in_flight[name]
+            handle.wait()
+
+        return argparse.Namespace(wait=wait)
+
+    monkeypatch.setattr(broadcast_file, "broadcast_async_", start_and_record)
+    load_mebibytes(hvd, 40)
+    sent = [call.input.nbytes for call in engine.calls if re.search("tail|block", call.name)]
+    assert sum(sent) >> 20 == 40
+    # The tail comes first. The number of blocks in flight falls only at the end of the file.
+    counts, sizes = zip(*at_waits[1:], strict=True)
+    assert counts == tuple(min(10, left) for left in range(len(counts), 0, -1))
+    assert max(sizes) >> 20 == 15
+
+
+@pytest.mark.depends_on_size
+def test_each_rank_may_seek_anywhere_in_the_file(hvd, small_blocks):
+    content = random.Random(0).randbytes(2_000_000)
+    generator = random.Random(hvd.rank())
+    with broadcast_file.open_on_primary(io.BytesIO(content)) as file:
+        for _ in range(10 + 10 * hvd.rank()):
+            position = file.seek(generator.randrange(len(content)))
+            length = generator.choice([1, 40_000, 700_000])
+            assert file.read(length) == content[position : position + length]
+
+
+@pytest.mark.parametrize("has_blocks", [False, True])
+def test_every_rank_raises_an_error_in_the_middle_of_the_file(hvd, request, has_blocks):
+    if has_blocks:
+        request.getfixturevalue("small_blocks")
+
     class Damaged(io.BytesIO):
         def read(self, size):
             return failing(errno.EIO)() if 1 << 20 <= self.tell() < 2 << 20 else super().read(size)
@@ -184,6 +258,7 @@ def test_every_rank_raises_an_error_in_the_middle_of_the_file(hvd):
     file.seek(0)
     with pytest.raises(OSError, match="Input/output error"):
         hvd.load_from_primary(file)
+    load_mebibytes(hvd, 1)  # no operation has remained in flight
 
 
 def test_load_reads_a_pipe(hvd):
@@ -207,13 +282,24 @@ def test_weights_only_applies_on_every_rank(hvd, folder):
     assert hvd.load_from_primary(folder / "options.pt", weights_only=False) == options
 
 
-def test_open_file_of_rank_0_yields_its_objects_in_turn(hvd):
+def test_open_file_of_rank_0_yields_its_objects_in_turn(hvd, small_blocks):
     file = io.BytesIO()
-    for value in (1, 2):
+    values = ["a" * 400_000, 2]
+    for value in values:
         torch.save(value, file, _use_new_zipfile_serialization=False)
     file.seek(0)
     own = file if hvd.rank() == 0 else None
-    assert [hvd.load_from_primary(own, weights_only=False) for _ in range(2)] == [1, 2]
+    assert [hvd.load_from_primary(own, weights_only=False) for _ in values] == values
+
+
+def test_tar_file_is_loaded_as_by_torch_load(hvd, folder):
+    members = {"storages": (0, []), "tensors": (0,), "pickle": ({"rank": hvd.rank()},)}
+    with tarfile.open(path := folder / "resnet.pth", "w") as archive:
+        for name, values in members.items():
+            (folder / name).write_bytes(b"".join(pickle.dumps(value, 2) for value in values))
+            archive.add(folder / name, name)
+    assert torch.load(path, weights_only=False) == {"rank": hvd.rank()}
+    assert hvd.load_from_primary(path, weights_only=False) == {"rank": 0}
 
 
 def test_safetensors_file_is_loaded_as_by_torch_load(hvd, folder):

@@ -172,7 +172,8 @@ class DiskCheckpoint:
                     return
             path = self.path(content.number)
             try:
-                is_unloadable = path.exists() and not self._check(content.number)
+                exists = content.number in self._numbers()  # Path.exists would hide an I/O error
+                is_unloadable = exists and not self._check(content.number)
                 self._write_file(path, content, keeps_existing=is_unloadable)
                 self._is_loadable[content.number] = True
                 self._remove_old(content.number)
