@@ -34,6 +34,7 @@ from hora.launch.ranks.worker_group import Rank, WorkerGroup
 from hora.launch.remote.multi_host_group import MultiHostGroup
 from hora.launch.single_host_group import SingleHostGroup
 from hora.launch.supervisor.parent_watch import ParentWatch
+from hora.membership.size_options import SizeOptions
 
 EXIT_HOST_LOST = 69  # EX_UNAVAILABLE in sysexits.h
 EXIT_CANNOT_START = 126
@@ -270,7 +271,7 @@ class Job:
             lost = format_ranks(sorted(rank.slot for rank in self._controller.lost))
             self._terminal.note(f"the job fails, because it has ended without the result of {lost}")
             self._exit_code = EXIT_HOST_LOST
-        if message := describe_early_return(generations):
+        if message := describe_early_return(generations, SizeOptions()):
             self._terminal.note(message)
         if self._exit_code is None and generations.has_stopped_root:
             self._exit_code = 1

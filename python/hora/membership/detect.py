@@ -84,6 +84,15 @@ class Session:
             self._launchers[key] = launcher
             return bootstrap
 
+    def forget_channel(self, descriptor: int) -> None:
+        """Ends the use of a launcher's socket, so that the next job may get the same descriptor."""
+        with self._lock:
+            key = _job_key({horarun.VARIABLE: str(descriptor)})
+            if launcher := self._launchers.pop(key, None):
+                launcher.close()
+            if self.job == key:
+                self.job = ()
+
     def on_rendezvous_complete(self) -> None:
         """Records that all ranks have joined, and removes the rendezvous data."""
         with self._lock:

@@ -103,7 +103,11 @@ class ElasticGroup:
             ClusterTask.create(lambda: function(make_executable()), (), {}, size)
         )
 
-    def shutdown(self) -> None:
+    def kill_actors(self) -> None:
         """Kills the actors."""
         if self._driver:
             self._driver.shutdown()
+
+    def forget_actors(self) -> None:
+        """Drops the handles of the actors. Does not call Ray."""
+        self._driver = None

@@ -14,12 +14,14 @@ from typing_extensions import Self
 from hora.errors import UsageError
 from hora.launch.options.job_spec import ElasticSpec
 from hora.launch.ranks.hash_seed import hash_seed_setting
+from hora.membership.size_options import SizeOptions
 from hora.ray.discovery import RayHostDiscovery
 from hora.ray.job_spec import ActorSpec, Settings
 from hora.ray.ray_logger import logging_to
 from hora.ray_spark.cluster_task import job_variables
 
 if TYPE_CHECKING:  # The groups import Ray, which must not be needed to import this module.
+    from hora.ray.connection import Connection
     from hora.ray.elastic_group import ElasticGroup
     from hora.ray.fixed_group import FixedGroup
 
@@ -45,7 +47,8 @@ class RayExecutor:
 
     _spec: ActorSpec
     _group: FixedGroup | ElasticGroup
-    _is_started = False
+    _size_options = SizeOptions("min_workers", "num_workers")
+    _connection: Connection | None = None  # the Ray job of the actors, if there are any
 
     def __init__(
         self,
@@ -68,7 +71,7 @@ class RayExecutor:
         else:
             from hora.ray.elastic_group import ElasticGroup
 
-            limits = ElasticSpec(min_workers, max_size=num_workers)
+            limits = ElasticSpec(min_workers, max_size=num_workers, options=self._size_options)
             self._group = ElasticGroup(limits, lambda: {None: num_workers})
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -112,8 +115,11 @@ class RayExecutor:
         """
         import ray
 
+        from hora.ray.connection import Connection
+
         env = self._spec.env | {name: str(value) for name, value in (extra_env_vars or {}).items()}
         inherited = ray.get_runtime_context().runtime_env.get("env_vars", {})
+        env |= self._size_options.variables()
         env |= hash_seed_setting({**os.environ, **inherited, **env})
         spec = dataclasses.replace(self._spec, env=env)
         make_executable = None
@@ -122,12 +128,12 @@ class RayExecutor:
                 executable_cls, *executable_args or (), **executable_kwargs or {}
             )
         self.shutdown()
+        self._connection = Connection()
         try:
             self._group.start(spec, make_executable)
         except BaseException:  # also Ctrl-C during the wait for resources
             self.shutdown()
             raise
-        self._is_started = True
 
     def run(
         self,
@@ -164,8 +170,10 @@ class RayExecutor:
 
     def shutdown(self) -> None:
         """Kills the actors. If hora is still initialized there, they get 5 s to shut it down."""
-        self._is_started = False
-        self._group.shutdown()
+        connection, self._connection = self._connection, None
+        if connection and connection.is_open():
+            self._group.kill_actors()
+        self._group.forget_actors()
 
     def __enter__(self) -> Self:
         self.start()
@@ -175,7 +183,7 @@ class RayExecutor:
         self.shutdown()
 
     def _check_started(self) -> None:
-        if not self._is_started:
+        if not (self._connection and self._connection.is_open()):
             raise UsageError(f"{type(self).__name__} has no actors: call start() first")
 
     def _require_fixed_group(self, method: str) -> FixedGroup:
@@ -211,6 +219,8 @@ class HorovodRayExecutor(RayExecutor):
         cpus_per_slot: The older name of ``cpus_per_worker``.
         gpus_per_slot: The older name of ``gpus_per_worker``.
     """
+
+    _size_options = SizeOptions("min_workers", "max_workers")
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,
@@ -248,7 +258,6 @@ class HorovodRayExecutor(RayExecutor):
                 "pass use_gpu=True with a positive number, or neither"
             )
         gpus = gpus_per_worker or int(use_gpu)
-        timeout_s = elastic_timeout if min_workers else settings.placement_group_timeout_s
         env = job_variables(
             env=None,
             nics=settings.nics,
@@ -262,7 +271,7 @@ class HorovodRayExecutor(RayExecutor):
             gpus=gpus,
             strategy="STRICT_SPREAD" if num_hosts else "PACK",
             sees_node_gpus=use_gpu,
-            timeout_s=timeout_s,
+            timeout_s=elastic_timeout if min_workers else settings.placement_group_timeout_s,
             env=env,
         )
         if min_workers is None:
@@ -279,7 +288,9 @@ class HorovodRayExecutor(RayExecutor):
             raise UsageError("override_discovery=False needs settings.discovery")
         from hora.ray.elastic_group import ElasticGroup
 
-        limits = ElasticSpec(min_workers, reset_limit, max_size=max_workers)
+        limits = ElasticSpec(
+            min_workers, reset_limit, max_size=max_workers, options=self._size_options
+        )
         self._group = ElasticGroup(limits, settings.discovery.find_available_hosts_and_slots)
 
 
@@ -288,6 +299,8 @@ class ElasticRayExecutor(HorovodRayExecutor):
 
     A *slot* is a worker, and ``env_vars`` are environment variables of each actor.
     """
+
+    _size_options = SizeOptions("min_num_proc", "max_num_proc")
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,

@@ -130,17 +130,18 @@ class FixedGroup:
         self._begin_session()
         return [actor.call.remote(function, becomes_executable) for actor in self._actors[:count]]
 
-    def shutdown(self) -> None:
+    def kill_actors(self) -> None:
         """Ends the session of the idle actors, and kills all actors."""
-        # After ray.shutdown(), the actors are gone, and a call of Ray would start a new cluster.
-        if ray.is_initialized():
-            if self._in_session:  # an actor that is killed in a session can print a traceback
-                endings = self._end_session()
-                ray.wait(endings, num_returns=len(endings), timeout=_END_TIMEOUT_S)
-            for actor in self._actors:
-                ray.kill(actor)
-            if self._own_placement is not None:
-                remove_placement_group(self._own_placement)
+        if self._in_session:  # an actor that is killed in a session can print a traceback
+            endings = self._end_session()
+            ray.wait(endings, num_returns=len(endings), timeout=_END_TIMEOUT_S)
+        for actor in self._actors:
+            ray.kill(actor)
+        if self._own_placement is not None:
+            remove_placement_group(self._own_placement)
+
+    def forget_actors(self) -> None:
+        """Drops the handles of the actors. Does not call Ray."""
         self._actors = []
         self._in_session = False
         self._own_placement = None

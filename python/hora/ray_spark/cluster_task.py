@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -27,6 +29,8 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret, temporary_secret_file
 from hora.membership.store import INTERFACES, start_store
 from hora.membership.topology import HostLayout
+
+_suspended_handlers: list[Callable[..., Any]] = []  # of SIGCHLD; has at most one item
 
 
 @dataclass(frozen=True)
@@ -64,12 +68,32 @@ def _empty_task() -> ClusterTask:
 def call_or_abort(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Returns the function's result. An exception also aborts the job on the other ranks."""
     try:
-        return function(*args, **kwargs)
+        with _handling_child_exits():
+            return function(*args, **kwargs)
     except Exception as error:
         if runtime.is_initialized():  # otherwise the peers would wait for this rank
             with contextlib.suppress(HoraError):
                 _core.abort(f"rank {runtime.rank()} ended with {describe_exception(error)}")
         raise
+
+
+@contextlib.contextmanager
+def _handling_child_exits() -> Iterator[None]:
+    """Limits a Python handler of SIGCHLD to the calls of the script's functions.
+
+    PyTorch's handler raises an exception if a worker of a ``DataLoader`` is killed. A persistent
+    worker outlasts the call, and Ray kills it together with the actor. Between calls, the exception
+    would reach the code of Ray or Spark. A loader also detects a dead worker without the handler.
+    """
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if is_main_thread and _suspended_handlers:
+        signal.signal(signal.SIGCHLD, _suspended_handlers.pop())
+    try:
+        yield
+    finally:
+        if is_main_thread and callable(handler := signal.getsignal(signal.SIGCHLD)):
+            _suspended_handlers.append(handler)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
 @contextlib.contextmanager

@@ -148,7 +148,7 @@ class ElasticDriver:
 
     def _report_early_return(self) -> None:
         generations = self._controller.generations
-        message = describe_early_return(generations)
+        message = describe_early_return(generations, self._spec.options)
         if generations.has_stopped_root:
             raise HoraError(message)
         if message:

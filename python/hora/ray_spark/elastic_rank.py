@@ -13,7 +13,7 @@ from hora._internal.descriptor_limit import raise_descriptor_limit
 from hora._internal.ports import reserve_port
 from hora.membership import launcher_protocol as protocol
 from hora.membership import native
-from hora.membership.detect import ELASTIC_TIMEOUT
+from hora.membership.detect import ELASTIC_TIMEOUT, session
 from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
@@ -50,15 +50,18 @@ class ElasticRank:
         self._address = address
         self._store: native.StoreServer | None = None
         self._master_port: socket.socket | None = None
+        self._rank_end: socket.socket | None = None
 
     def open_channel(self, number: int) -> str:
         """Creates the socket pair for the next ``call``. Returns the address of this host.
 
         ``number`` identifies the channel in ``receive``.
         """
-        self._channel, rank_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        if self._rank_end:  # a late ``receive`` may still use the other end
+            self._rank_end.close()
+        self._channel, self._rank_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._numbered_channel = number, self._channel  # ``receive`` reads both atomically
-        self._fd = rank_end.detach()  # hora.init() takes ownership
+        self._fd = self._rank_end.fileno()  # hora.init() borrows it
         self._send_assignment(RendezvousEndpoint.for_late_join(), HostLayout((1,)).place(0))
         return self._address
 
@@ -87,6 +90,7 @@ class ElasticRank:
                 raise
             return Exited(has_received_sigterm=count_sigterms() > sigterms)
         finally:
+            session.forget_channel(self._fd)
             self._channel.shutdown(socket.SHUT_RDWR)
 
     def receive(self, number: int) -> str:
@@ -103,7 +107,7 @@ class ElasticRank:
 
     def open_store(self, job_id: str) -> str:
         """Starts the store of a generation and returns its address."""
-        self.close()
+        self._close_store()
         interfaces = configured_interfaces(os.environ)
         address = choose_address(interfaces, self._address) if interfaces else self._address
         raise_descriptor_limit(None)
@@ -122,7 +126,15 @@ class ElasticRank:
         self._send_assignment(rendezvous, RankTopology(*topology))
 
     def close(self) -> None:
-        """Closes the store, if this worker hosts one."""
+        """Closes the store and the sockets."""
+        self._close_store()
+        if self._rank_end:
+            self._rank_end.close()
+            self._channel.close()
+        if self._master_port:
+            self._master_port.close()
+
+    def _close_store(self) -> None:
         if self._store:
             self._store.close()
             self._store = None

@@ -9,6 +9,7 @@ from typing import Any, TextIO
 from hora._internal.script_warnings import warn
 from hora.errors import UsageError
 from hora.launch.options.job_spec import ElasticSpec
+from hora.membership.size_options import SizeOptions
 from hora.ray_spark.cluster_task import ClusterTask, job_variables
 from hora.spark.barrier_job import run_barrier_job
 from hora.spark.elastic_job import run_elastic_job
@@ -18,6 +19,7 @@ from hora.spark.output import OutputWriter
 __all__ = ["run", "run_elastic"]
 
 _START_TIMEOUT = "HOROVOD_SPARK_START_TIMEOUT"
+_SIZE_OPTIONS = SizeOptions("min_num_proc", "max_num_proc")
 _DEFAULT_START_TIMEOUT_S = 600.0  # except in a barrier stage
 
 
@@ -75,7 +77,7 @@ def run(  # noqa: PLR0917 - Horovod's signature
             warn(message)
     context = _active_context()
     task = ClusterTask.create(fn, args, kwargs or {}, num_proc or context.defaultParallelism)
-    variables = job_variables(env, nics, None, verbose=verbose)
+    variables = _SIZE_OPTIONS.variables() | job_variables(env, nics, None, verbose=verbose)
     output = OutputWriter(stdout, stderr, prefix_output_with_timestamp)
     timeout_s = _start_timeout(start_timeout)
     if _has_dynamic_allocation(context):
@@ -124,10 +126,10 @@ def run_elastic(  # noqa: PLR0917 - Horovod's signature
     return run_elastic_job(
         context,
         ClusterTask.create(fn, args, kwargs or {}, size),
-        job_variables(env, nics, None, elastic_timeout, verbose),
+        _SIZE_OPTIONS.variables() | job_variables(env, nics, None, elastic_timeout, verbose),
         OutputWriter(stdout, stderr, prefix_output_with_timestamp),
         start_timeout_s=_start_timeout(start_timeout) or _DEFAULT_START_TIMEOUT_S,
-        limits=ElasticSpec(min_size, reset_limit, max_size=max_size),
+        limits=ElasticSpec(min_size, reset_limit, max_size=max_size, options=_SIZE_OPTIONS),
     )
 
 

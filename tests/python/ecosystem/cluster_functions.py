@@ -139,6 +139,22 @@ class Accumulator:
         return self.total
 
 
+class PersistentLoader:
+    """An executable whose loader keeps its worker between calls."""
+
+    def __init__(self):
+        from torch.utils.data import DataLoader
+
+        self.loader = DataLoader(range(2), num_workers=1, persistent_workers=True)
+        list(self.loader)
+
+    def worker_pid(self):
+        import multiprocessing
+
+        (worker,) = multiprocessing.active_children()
+        return worker.pid
+
+
 def report(variable):
     """Writes a line to each stream, and returns the value of an environment variable."""
     import os

@@ -15,6 +15,7 @@ from unittest.mock import patch
 import pytest
 from cluster_functions import (
     Accumulator,
+    PersistentLoader,
     check_folds,
     fail,
     follow_sizes,
@@ -231,6 +232,7 @@ def is_key_file(path: str) -> bool:
 
 def check_shutdown() -> None:
     import hora.ray
+    from support.jobs.waiting import wait_until
 
     executor = hora.ray.RayExecutor(hora.ray.RayExecutor.create_settings(), num_workers=2)
     executor.start()
@@ -240,7 +242,11 @@ def check_shutdown() -> None:
     executor.shutdown()
     assert not any(map(is_key_file, key_files))
 
-    executor.start()
+    executor.start(PersistentLoader)
+    for pid in executor.execute(PersistentLoader.worker_pid):
+        os.kill(pid, signal.SIGKILL)  # as Ray does when it stops the actor
+        wait_until(lambda pid=pid: ") Z " in Path(f"/proc/{pid}/stat").read_text(), "its death")
+    assert executor.run(os.getppid)  # PyTorch's handler of SIGCHLD has raised no exception
     executor.run_remote(signal.pause)
     executor.shutdown()  # returns although the actors are busy
 
@@ -267,9 +273,22 @@ def check_late_shutdown() -> None:
         executor.shutdown()
         assert not ray.is_initialized()
 
+    start_cluster()
+    for executor in executors:
+        executor.start()
+        executor.run(os.getpid)
+    ray.shutdown()
+    start_cluster()
+    for executor in executors:
+        with pytest.raises(ValueError, match=r"has no actors: call start\(\) first"):
+            executor.run(os.getpid)
+        executor.start()
+        assert executor.run(work, [1]) == [(0, 1, [1.0, 1.0])]
+        executor.shutdown()
+
 
 @pytest.mark.allow_stderr("Exception ignored .* rank_session", "SystemExit")  # of the killed actor
-def test_shutdown_after_that_of_ray_does_not_start_ray_again(tmp_path):
+def test_executor_outlives_the_shutdown_of_ray_and_does_not_start_ray_again(tmp_path):
     run(ALONE, __file__, tmp_path, "late shutdown", deadline_s=280)
 
 
@@ -278,7 +297,7 @@ def check_early_return() -> None:
     from hora.errors import HoraError
 
     assert hora.ray.run(return_early, [0], num_proc=2, min_workers=2) == ["finished"]
-    with pytest.raises(HoraError, match=r"has returned .* rank 0 has not run the code after"):
+    with pytest.raises(HoraError, match=r"has returned .* rank 0 has not run .* lower min_workers"):
         hora.ray.run(return_early, [1], num_proc=2, min_workers=2)
 
 
@@ -295,7 +314,8 @@ def test_runtime_env_replaces_gloo_and_a_preempted_rank_is_replaced(tmp_path):
 
 @loses_a_task
 def test_stages_recover_in_consecutive_jobs(tmp_path):
-    run(ALONE, __file__, tmp_path, "stages", deadline_s=280)
+    printed = run(ALONE, __file__, tmp_path, "stages", deadline_s=280)
+    assert "set min_workers to the full size" in printed
 
 
 @loses_a_task
@@ -312,7 +332,7 @@ def test_example(tmp_path):
 
 
 if __name__ == "__main__":
-    sys.path.append(str(Path(__file__).parent))
+    sys.path += [str(folder) for folder in Path(__file__).parents[:2]]
     if sys.argv[2:] == ["gloo"]:
         start_cluster(runtime_env={"env_vars": {"HORA_REPLACE_GLOO": "1"}})
         check_replaced_gloo_and_preemption(sys.argv[1])

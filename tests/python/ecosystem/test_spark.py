@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -99,7 +100,8 @@ def check_stages(folder: str) -> None:
     from pyspark.sql import SparkSession
 
     with SparkSession.builder.getOrCreate():
-        check_folds(hora.spark.run_elastic, folder)
+        check_folds(partial(hora.spark.run_elastic, stderr=(err := io.StringIO())), folder)
+    assert "set min_num_proc to the full size" in err.getvalue()
 
 
 def check_replaced_gloo(_folder: str) -> None:

@@ -7,19 +7,20 @@ from __future__ import annotations
 
 from hora.launch.elastic.generations import Generations
 from hora.launch.ranks.exit_status import format_ranks
+from hora.membership.size_options import SizeOptions
 
 
-def describe_early_return(generations: Generations) -> str:
+def describe_early_return(generations: Generations, options: SizeOptions) -> str:
     """Names the ranks that have returned while others trained. Returns "" if there are none."""
     if generations.finished and generations.stopped:
-        return _describe_stop(generations)
+        return _describe_stop(generations, options)
     if not generations.finished_early:
         return ""
     early = format_ranks(sorted(rank.slot for rank in generations.finished_early))
     return f"{early} returned from the training function early, and the other ranks continued"
 
 
-def _describe_stop(generations: Generations) -> str:
+def _describe_stop(generations: Generations, options: SizeOptions) -> str:
     finished = generations.finished_root or generations.finished[0]
     subject = f"rank {finished.slot} ({finished.location})"
     stopped = format_ranks(sorted(generations.stopped))
@@ -38,6 +39,6 @@ def _describe_stop(generations: Generations) -> str:
         message += (
             ". The job fails, because too few ranks are left, and rank 0 has not run the code "
             "after that function, which usually saves the model. Return on all ranks, call "
-            "hvd.join() first, or lower --min-np"
+            f"hvd.join() first, or lower {options.minimum}"
         )
     return message

@@ -11,6 +11,7 @@ from hora.config.env_vars import get_seconds
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.output.streams import OutputStyle
 from hora.membership.launcher_protocol import new_job_id
+from hora.membership.size_options import SizeOptions
 from hora.membership.store import ADVERTISE_ADDRESS, RACK
 from hora.membership.topology import HostLayout
 
@@ -72,6 +73,7 @@ class ElasticSpec:
     script: HostScript | None = None  # None: the hosts never change
     max_size: int | None = None
     host_failures: int | None = None  # the number of failed ranks at which a host is excluded
+    options: SizeOptions = field(default_factory=SizeOptions)  # names the limits in messages
 
 
 @dataclass(frozen=True)

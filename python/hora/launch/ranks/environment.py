@@ -21,6 +21,7 @@ from hora.membership.restarts import (
     allows_restarts,
     scratch_prefix,
 )
+from hora.membership.size_options import VARIABLE as SIZE_OPTIONS
 from hora.membership.store import ADVERTISE_ADDRESS, RACK, configured_interfaces
 from hora.membership.topology import HostLayout, RankTopology
 
@@ -42,7 +43,7 @@ _HOROVOD_TOPOLOGY = (  # in the order of RankTopology.as_tuple
 # or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
     "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", *cluster_task.VARIABLES, MEMORY, STAGE_LOG,
-    SCRATCH_PREFIX,
+    SCRATCH_PREFIX, SIZE_OPTIONS,
     ELASTIC_TIMEOUT, "TORCHELASTIC_USE_AGENT_STORE", RUN_ID, MAX_RESTARTS, RESTART_COUNT,
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE",
     "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",

@@ -24,13 +24,14 @@ from hora.errors import (
     WaitTimeoutError,
 )
 from hora.launch.options.job_spec import ElasticSpec
-from hora.membership.detect import detect
-from hora.membership.launcher_protocol import new_job_key
+from hora.membership.detect import detect, session
+from hora.membership.launcher_protocol import SigtermHandled, new_job_key
 from hora.membership.root_cause import classify_error, root_cause
 from hora.ray_spark.cluster_task import (
     ClusterTask,
     RendezvousHost,
     assign_ranks_by_host,
+    call_or_abort,
     job_environment,
 )
 from hora.ray_spark.elastic_driver import ElasticDriver, WorkerLostError
@@ -195,6 +196,40 @@ def test_receive_of_the_previous_elastic_job_neither_delays_the_next_nor_takes_i
         driver.run(task)
     worker.rank.call(task, {})
     assert [receive() for receive in worker.receives] == ["", "join"]
+
+
+def join_launcher():
+    """Reads the first assignment from the socket, as ``hvd.init()`` does."""
+    assert session.horarun_assignment() is not None
+    session.send_to_launcher(SigtermHandled())
+    return os.environ["HORA_BOOTSTRAP_FD"]
+
+
+def test_elastic_jobs_leak_no_socket_and_may_reuse_its_descriptor():
+    def count_descriptors():
+        return len(os.listdir("/proc/self/fd"))
+
+    before = count_descriptors()
+    task = ClusterTask.create(join_launcher, [], {}, 1)
+    rank = ElasticRank(task.key, "a")
+    descriptors = set()
+    for number in range(10):
+        rank.open_channel(number)
+        descriptors.add(rank.call(task, {}))
+        assert "SigtermHandled" in rank.receive(number)
+    assert len(descriptors) < 10
+    rank.close()
+    assert count_descriptors() == before
+
+
+def test_handler_of_sigchld_runs_only_during_calls():
+    received = []
+    call_or_abort(signal.signal, signal.SIGCHLD, lambda *_: received.append("SIGCHLD"))
+    signal.raise_signal(signal.SIGCHLD)
+    assert received == []
+    call_or_abort(signal.raise_signal, signal.SIGCHLD)
+    call_or_abort(signal.signal, signal.SIGCHLD, signal.SIG_DFL)
+    assert received == ["SIGCHLD"]
 
 
 def test_warning_names_the_host_of_a_worker_that_died_between_elastic_jobs(caplog):
