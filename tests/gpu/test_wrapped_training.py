@@ -8,7 +8,13 @@ import warnings
 import pytest
 import torch
 from hora.torch.loader.draw_check import DrawCheck
-from support.training import converted_script, steady_steps, whole_batch_losses, wrapped_loops
+from support.training import (
+    converted_script,
+    rank_weights,
+    steady_steps,
+    whole_batch_losses,
+    wrapped_loops,
+)
 from support.training.training_loops import COUNT
 
 
@@ -27,9 +33,10 @@ def test_steady_step_has_one_vote_per_call_and_runs_no_python_code_per_gradient(
 
 
 @pytest.mark.depends_on_size
-def test_converted_script_reaches_the_weights_of_the_original(hvd):
-    expected = converted_script.train(False, "cuda")
-    assert converted_script.train(True, "cuda") == pytest.approx(expected, abs=1e-7)
+@pytest.mark.parametrize("conversion", ["data_parallel", "wrap_loader"])
+def test_converted_script_reaches_the_weights_of_the_original(hvd, conversion):
+    expected = converted_script.train(None, "cuda")
+    assert converted_script.train(conversion, "cuda") == pytest.approx(expected, abs=1e-7)
 
 
 @pytest.mark.depends_on_size
@@ -37,6 +44,14 @@ def test_converted_script_reaches_the_weights_of_the_original(hvd):
 def test_random_losses_of_the_whole_batch_have_the_gradients_of_one_process(hvd):
     for seed in range(len(whole_batch_losses.LOSSES)):
         whole_batch_losses.check_seed(seed, "cuda")
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.filterwarnings("ignore:wrap_loader. the batch size")
+@pytest.mark.parametrize("loop", [rank_weights.accumulate, rank_weights.normalize])
+def test_each_backward_pass_has_the_rank_weights_of_its_batch(hvd, loop):
+    for seed in range(4):
+        rank_weights.check_seed(loop, seed, "cuda")
 
 
 @pytest.mark.ranks(2)
@@ -48,6 +63,17 @@ def test_numbers_on_the_host_combine_with_tensors_on_gpus(hvd):
             assert loader.sum(own) == hvd.size() + 1.5
         on_gpu, on_host = loader.gather(part.cuda(), part)
         assert on_gpu.is_cuda and on_gpu.tolist() == on_host.tolist() == list(range(hvd.size()))
+
+
+def test_wrapped_loader_gathers_gpu_tensors_inside_objects_that_only_some_ranks_have(hvd):
+    loader = hvd.wrap_loader(torch.utils.data.DataLoader(range(hvd.size()), hvd.size()))
+    for part in loader:
+        (found,) = loader.gather([{"box": part.cuda() + 7}] * (hvd.rank() == 0))
+        assert found["box"].device == hvd.device() and found["box"].tolist() == [7]
+        if hvd.size() > 1:
+            with pytest.raises(hvd.MismatchError, match=r"on cuda on rank 0, but .* on cpu"):
+                loader.gather(part if hvd.rank() else part.cuda())
+        assert loader.gather(part.cuda()).tolist() == list(range(hvd.size()))
 
 
 def test_wrapped_loader_gathers_rows_and_warns_about_equal_dropout_on_gpus(hvd, monkeypatch):

@@ -5,6 +5,9 @@ combine them in the same order with Chan's parallel algorithm in float64, which 
 batch sizes and keeps its precision for large means. The backward pass needs one allreduce.
 The total count stays a tensor, so that the host does not wait for a GPU.
 
+The optimizer multiplies each rank's gradients by its rank weight. The backward pass therefore adds
+the ranks' sums with these weights, and divides the result by this rank's own weight.
+
 On a GPU, every pass over the activations is one of the fused operators of PyTorch's SyncBatchNorm.
 Its ``batch_norm_gather_stats_with_counts`` is not used: the host must first remove empty batches.
 """
@@ -20,8 +23,11 @@ from torch.nn import functional
 
 from hora.core.ops import ReduceOp
 from hora.process_sets import ProcessSet
+from hora.torch.divided.scope import enclosing_span, layer_collective
+from hora.torch.loader.layer_weights import loader_weight
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.gather_scatter import allgather
+from hora.torch.operations.tensor_lists import multiply_all
 
 _FUSED_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 # batch_norm_stats returns 1 / sqrt(variance + eps). With this eps that is finite and invertible.
@@ -31,9 +37,19 @@ _NEGLIGIBLE_EPS = 1e-30
 _Backward = tuple[torch.Tensor, Callable[[torch.Tensor, torch.Tensor | None], torch.Tensor]]
 
 
-def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, ...]:
+def sync_normalize(
+    input: torch.Tensor, weight: torch.Tensor | None, *more: Any
+) -> tuple[torch.Tensor, ...]:
     """Applies ``_SyncNormalize`` and returns (output, mean, variance, count)."""
+    arguments = input, weight, *more, _rank_weight(weight, input)
     return tuple(_SyncNormalize.apply(*arguments))  # type: ignore[no-untyped-call,unused-ignore]
+
+
+def _rank_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float | None:
+    """Returns this rank's weight: None if the ranks count equally, and 0 for a repeated sample."""
+    if (span := enclosing_span()) is not None:  # inside a call of data_parallel
+        return None if span.has_rows else 0
+    return loader_weight(parameter, input)
 
 
 class _SyncNormalize(torch.autograd.Function):
@@ -46,11 +62,14 @@ class _SyncNormalize(torch.autograd.Function):
         eps: float,
         name: str,
         process_set: ProcessSet,
+        rank_weight: float | None,
     ) -> tuple[torch.Tensor, ...]:
         if _is_fused(input):
             input = _dense(input)
         source = input if _is_fused(input) else _upcast(input)
-        mean, variance, counts, count = _gather_statistics(source, name, process_set)
+        mean, variance, counts, count = _gather_statistics(
+            source, name, process_set, is_repeated=rank_weight == 0
+        )
         dtype = _wide_dtype(input)
         inv_std = torch.rsqrt(variance + eps).to(dtype)
         center = mean.to(dtype)
@@ -60,8 +79,10 @@ class _SyncNormalize(torch.autograd.Function):
         else:
             result = functional.batch_norm(source, center, variance.to(dtype), *affine, eps=eps)
         ctx.save_for_backward(input, weight, center, inv_std, counts)
+        ctx.communicates = True  # see ignore_if_empty
         ctx.name = name
         ctx.process_set = process_set
+        ctx.rank_weight = rank_weight
         ctx.mark_non_differentiable(mean, variance, count)
         ctx.set_materialize_grads(False)
         return result.to(input.dtype), mean, variance, count
@@ -78,7 +99,7 @@ class _SyncNormalize(torch.autograd.Function):
         needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
         grad_input = None
         if needs_input:
-            allreduce_(sums, name=f"{ctx.name}.grad", op=ReduceOp.SUM, process_set=ctx.process_set)
+            _reduce_sums(sums, ctx.rank_weight, f"{ctx.name}.grad", ctx.process_set)
             grad_input = finish(counts, _cast(weight, center.dtype))
         return (
             grad_input,
@@ -87,7 +108,19 @@ class _SyncNormalize(torch.autograd.Function):
             None,
             None,
             None,
+            None,
         )
+
+
+def _reduce_sums(
+    sums: torch.Tensor, rank_weight: float | None, name: str, process_set: ProcessSet
+) -> None:
+    """Replaces this rank's sums with those of all ranks, in the scale of its own gradients."""
+    if rank_weight is not None:
+        multiply_all([sums], rank_weight)
+    allreduce_(sums, name=name, op=ReduceOp.SUM, process_set=process_set)
+    if rank_weight is not None:  # a repeated sample does not affect the statistics
+        multiply_all([sums], rank_weight and 1 / rank_weight)
 
 
 def _start_backward(
@@ -124,9 +157,12 @@ def _start_fused_backward(
 
 
 def _gather_statistics(
-    batch: torch.Tensor, name: str, process_set: ProcessSet
+    batch: torch.Tensor, name: str, process_set: ProcessSet, *, is_repeated: bool
 ) -> tuple[torch.Tensor, ...]:
-    """Returns each channel's mean and biased variance, each rank's count and the total count."""
+    """Returns each channel's mean and biased variance, each rank's count and the total count.
+
+    A rank that only repeats a sample has the count 0, unless no rank of the set has another one.
+    """
     local_count = batch.numel() // batch.shape[1] if batch.shape[1] else 0
     row = torch.zeros(1 + 2 * batch.shape[1], dtype=torch.float64, device=batch.device)
     if local_count:
@@ -135,17 +171,21 @@ def _gather_statistics(
             variance = inv_std.double().pow(-2)
         else:
             variance, mean = torch.var_mean(batch, _reduced_dims(batch), correction=0)
-        row[0].fill_(local_count)  # an assignment would copy from the host
+        # The sign marks a repeated sample. An assignment would copy from the host.
+        row[0].fill_(-local_count if is_repeated else local_count)
         row[1:] = torch.cat([mean.double(), variance.double() * local_count])
-    rows = allgather(row.unsqueeze(0), name, process_set)
-    counts = rows[:, :1]
-    means, squares = rows[:, 1:].chunk(2, dim=1)
-    count = counts.sum()
-    if local_count < 2 and count < 2:
+    with layer_collective("SyncBatchNorm", name, process_set) as operation:
+        rows = allgather(row.unsqueeze(0), operation, process_set)
+    signed = rows[:, :1]
+    if local_count < 2 and (count := signed.abs().sum()) < 2:
         raise ValueError(
             f"SyncBatchNorm: expected more than 1 value per channel over all ranks, got "
             f"{int(count)}; use a larger batch, or eval()"
         )
+    rows = rows.masked_fill((signed < 0) & (signed.max() > 0), 0)
+    counts = rows[:, :1].abs()
+    means, squares = rows[:, 1:].chunk(2, dim=1)
+    count = counts.sum()
     mean = (means * counts).sum(0) / count
     variance = (squares + counts * (means - mean).square()).sum(0) / count
     return mean, variance, counts, count

@@ -42,6 +42,10 @@ class SyncBatchNorm(_BatchNorm):
 
     The input gradient accounts for all ranks. The gradients of ``weight`` and ``bias`` are local,
     for ``DistributedOptimizer`` to reduce. Second derivatives are not supported.
+
+    On the batches of ``wrap_loader``, the layer uses the rank weights, and omits a sample that a
+    rank only repeats. Its outputs and gradients are thus those of one process, with any parts. It
+    does not use the weights of ``set_weight``.
     """
 
     _group = -1  # the counter's reset count when _name was assigned
@@ -101,7 +105,7 @@ class SyncBatchNorm(_BatchNorm):
         result, mean, variance, count = normalize(
             input, weight, bias, eps, self._name, self.process_set
         )
-        return result, mean, variance * (count / (count - 1))
+        return result, mean, variance * (count / (count - 1).clamp(min=1))
 
 
 def _update_running_stat(

@@ -84,6 +84,7 @@ def wrap_optimizer(
         named |= _parameters_outside(optimizer, named.values())
         wrapped = BackwardReducingOptimizer(optimizer, named.items(), **options)
     passes = wrapped._passes
+    passes.model = WeakModel(model)
     if average_running_stats:
         passes.statistics = RunningStatistics.of(model)
     process_set = wrapped.process_set
@@ -105,7 +106,7 @@ def wrap_optimizer(
     if process_set.size() != 1 and any(isinstance(m, nn.SyncBatchNorm) for m in model.modules()):
         # The script may still convert or freeze the layers, or create the process group. The
         # generator therefore searches the model only in the first step.
-        parts = WeakModel(model).parts()
+        parts = passes.model.parts()
         modules = (each for path, part in parts for each in part.named_modules(prefix=path))
         passes.first_step_check = partial(warn_of_local_layers, modules)
     wrapped._step_guard.require_use(wrapped._reducer.hooked_parameters)

@@ -86,7 +86,9 @@ class PowerSGD(Strategy):
         weight = self.reducer.weight
         # Only new gradients are weighted; residuals count equally in every step.
         unit_weight = None if weight is None else 1.0
-        scale = 1 if weight is None else weight / MeanWeight("", weight, self._op_options).wait()
+        scale = 1.0
+        if weight is not None:
+            scale = (self.reducer.multiplier or 0) / MeanWeight("", weight, self._op_options).wait()
         factored: list[_Factored] = []
         sent: dict[str, tuple[str, torch.Tensor]] = {}  # by key
         for name, parameter in parameters:

@@ -24,6 +24,11 @@ _SEED_CALLS = {
     "random": "random.seed",
     "numpy": "numpy.random.seed",
 }
+_SHARED_LOSS = (
+    ". Exception: all ranks must make the same random choices among the results of loader.gather, "
+    "sum or mean with with_grad=True. If those are the only random numbers, change nothing. "
+    "Otherwise draw them from a separate generator that has the same seed on all ranks"
+)
 
 
 class DrawCheck:
@@ -32,12 +37,16 @@ class DrawCheck:
     It starts to watch after batches 0, 8, 16, 32 and so on, because the first ones may not train.
     A step is the time between two batches. Two ranks draw the same numbers if a global generator
     advances in each watched step, and had the same state on both ranks before its first draw.
+
+    Attributes:
+        has_shared_loss: The script uses ``with_grad=True``, after which all ranks must draw alike.
     """
 
     _watching: ClassVar[weakref.WeakSet[DrawCheck]] = weakref.WeakSet()
     _has_warned: ClassVar[bool] = False
 
     def __init__(self, name: str, process_set: ProcessSet) -> None:
+        self.has_shared_loss = False
         self._name = f"{name}.random numbers"
         self._process_set = process_set
         self._batches = 0
@@ -95,7 +104,7 @@ class DrawCheck:
                 "wrap_loader: the training steps of several ranks draw the same random numbers, so "
                 "their parts of a batch get the same dropout, noise or augmentation. After you "
                 "have created the models and their copies, and have split the dataset, add "
-                f"{lines}",
+                f"{lines}{_SHARED_LOSS if self.has_shared_loss else ''}",
                 RuntimeWarning,
             )
 

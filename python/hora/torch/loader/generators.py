@@ -54,7 +54,8 @@ def _without_arrays(state: Any) -> Any:
     return state.tolist() if isinstance(state, numpy.ndarray) else state
 
 
-def _of_value(value: object) -> Generator | None:
+def generator_of(value: object) -> Generator | None:
+    """Returns the accessors of a generator of PyTorch, NumPy or ``random``, and otherwise None."""
     if isinstance(value, torch.Generator):
         return _of_torch(value)
     if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
@@ -94,10 +95,10 @@ def samplers_of(loader: DataLoader[Any]) -> list[Any]:
 
 def own_generators(loader: DataLoader[Any]) -> dict[str, Generator]:
     """Returns the generators of a loader and its samplers. An ``epoch`` counts as one."""
-    found = {"loader.generator": _of_value(loader.generator)}
+    found = {"loader.generator": generator_of(loader.generator)}
     for index, sampler in enumerate(samplers_of(loader)):
         for name, value in getattr(sampler, "__dict__", {}).items():
-            generator = _of_value(value)
+            generator = generator_of(value)
             if name == "epoch" and type(value) is int:
                 accessors = partial(getattr, sampler, name), partial(setattr, sampler, name)
                 generator = Generator(*accessors)

@@ -3,52 +3,95 @@
 Every rank computes the same loss. It passes back the gradient of its own rows or term, multiplied
 by the batch size divided by the size of its part. The optimizer multiplies by the inverse, the rank
 weight, so the average is the sum of the parts' gradients. A parameter that is used after the call
-has the same gradient on all ranks, which the average leaves unchanged.
+has the same gradient on all ranks, which the average leaves unchanged. ``torch.autograd.grad``
+takes the same average for parameters.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from torch import nn
+from torch.autograd.graph import Node
 
 from hora.errors import UsageError
-from hora.torch.loader.results import BatchResults
-from hora.torch.operations.autograd import Gradient, differentiable
+from hora.process_sets import ProcessSet
+from hora.torch.operations.autograd import Gradient, differentiable, graph_nodes
+from hora.torch.optimizer.no_sync import parameters_in_no_sync
+from hora.torch.parts.averages import Averages, Gradients, Like, grad_with_averages, nodes_of
+from hora.torch.parts.part import Part
+from hora.torch.parts.results import Select
+from hora.torch_patches.backward_calls import patch_backward
+from hora.torch_patches.dynamo import never_compile
 
-Count = torch.Tensor | float  # a tensor only on a GPU, where reading it would wait
-_HOOKED = "hora.ignore_if_empty"  # a key of a node's metadata
+
+class BatchGradient(NamedTuple):
+    """The gradient of one call with ``with_grad=True``."""
+
+    call: str
+    process_set: ProcessSet
+    part: Part
+    # Raises unless the nodes' parameters have the batch's rank weights.
+    check_weights: Callable[[Sequence[Node]], None]
+    parameters: Callable[[], set[int]]  # returns the id of each in the loader's optimizers
+
+    def attach(
+        self, results: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], select: Select
+    ) -> list[torch.Tensor]:
+        """Returns ``results`` as outputs of ``sources``. See ``parts.results.Attach``."""
+        part, is_shared = self.part, len(self.process_set.ranks) > 1
+        contributes = bool(part.size and sources)
+        # A single number makes the loss a constant for the optimizer.
+        sources = sources or [torch.zeros((), device="cpu", requires_grad=True)]
+        nodes = [torch.autograd.graph.get_gradient_edge(each).node for each in sources]
+        likes = list(map(Like.of, sources))
+
+        def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
+            if is_shared:
+                _reject_higher_derivatives(self.call)
+                self.check_weights(nodes)
+            if not contributes:  # the pass must still reach the parameters, as on the other ranks
+                return [each.zeros() for each in likes]
+            return [each * (part.total / part.size) for each in select(gradients)]
+
+        def forward() -> tuple[Sequence[torch.Tensor], Gradient]:
+            return [each.detach() for each in results], gradient
+
+        outputs = differentiable(forward, sources)
+        if is_shared and outputs[0].grad_fn is not None:
+            outputs[0].grad_fn.batch_gradient = self  # type: ignore[attr-defined]
+            patch_backward(_run_backward)
+        return outputs
 
 
-def attach_gradient(
-    batch: BatchResults,
-    results: Sequence[torch.Tensor],
-    sources: Sequence[torch.Tensor],
-    select: Callable[[list[torch.Tensor]], Sequence[torch.Tensor]],
-) -> list[torch.Tensor]:
-    """Returns ``results`` as outputs of ``sources``, which are this rank's tensors.
+@never_compile
+def _run_backward(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Averages the results of ``torch.autograd.grad`` for parameters, if it passes a call."""
+    if kwargs.get("accumulate_grad"):
+        return engine(*args, **kwargs)
+    roots, inputs = args[0], args[-2]
+    leaves = [i for i, x in enumerate(inputs) if isinstance(x, torch.Tensor) and x.is_leaf]
+    nodes = graph_nodes(nodes_of(roots)) if leaves else ()
+    calls: list[BatchGradient] = [x.batch_gradient for x in nodes if hasattr(x, "batch_gradient")]
+    if not calls:
+        return engine(*args, **kwargs)
+    owners = {key: each for each in calls for key in each.parameters()}
+    local = parameters_in_no_sync()
+    selected = [
+        index
+        for index in leaves
+        if (isinstance(inputs[index], nn.Parameter) or id(inputs[index]) in owners)
+        and id(inputs[index]) not in local
+    ]
 
-    ``select`` maps the gradients of the results to those of the sources in one process.
-    """
-    assert batch.check_weights is not None
-    check_weights = batch.check_weights
-    nodes = [torch.autograd.graph.get_gradient_edge(each).node for each in sources]
-    templates = [(each.shape, each.dtype, each.device) for each in sources]
+    def average(gradients: Gradients, likes: list[Like]) -> Gradients:
+        weights = [owners.get(id(inputs[each]), calls[0]).part.size for each in selected]
+        name, process_set = "wrap_loader.autograd.grad", calls[0].process_set
+        return Averages(name, process_set, gradients, likes, weights).wait()
 
-    def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-        if len(batch.process_set.ranks) > 1:
-            _reject_higher_derivatives(batch.call)
-            check_weights(nodes)
-        if not batch.size:  # the pass must still reach the parameters, as on the other ranks
-            return [torch.zeros(shape, dtype=x, device=y) for shape, x, y in templates]
-        return [each * (batch.total / batch.size) for each in select(gradients)]
-
-    def forward() -> tuple[Sequence[torch.Tensor], Gradient]:
-        return [each.detach() for each in results], gradient
-
-    return differentiable(forward, sources)
+    return grad_with_averages(engine, args, selected, average)
 
 
 def _reject_higher_derivatives(call: str) -> None:
@@ -58,48 +101,3 @@ def _reject_higher_derivatives(call: str) -> None:
             "its rank weight. Compute a gradient penalty from this rank's own outputs, and then "
             "pass the penalty to loader.mean or loader.gather"
         )
-
-
-def ignore_if_empty(value: torch.Tensor, count: Count) -> None:
-    """Makes the nodes that have computed a mean of no terms return zeros for a gradient of zero.
-
-    Such a mean divides by 0, so its backward pass would turn a gradient of zero into NaN. The host
-    does not know a count on a GPU. To keep all steps fast, only the nodes near ``value`` that have
-    at most as many elements get a hook then.
-    """
-    if isinstance(count, torch.Tensor):
-        _add_hook(value.grad_fn, value.numel())
-    elif not count:
-        _add_hook(value.grad_fn, math.inf)
-
-
-def _add_hook(node: Any, most_elements: float) -> None:
-    """Hooks ``node`` once. The hook in turn hooks the nodes to which it passes small gradients."""
-    if node is None or not node.next_functions or node.metadata.get(_HOOKED, -1) >= most_elements:
-        return
-    node.metadata[_HOOKED] = most_elements
-    following = [each for each, _ in node.next_functions]
-
-    def hook(results: Any, arguments: Any) -> tuple[torch.Tensor | None, ...]:
-        for each, result in zip(following, results, strict=True):
-            if result is not None and result.numel() <= most_elements:
-                _add_hook(each, most_elements)
-        return _zeros_for_zeros(results, arguments)
-
-    node.register_hook(hook)
-
-
-def _zeros_for_zeros(
-    results: Sequence[torch.Tensor | None], arguments: Sequence[torch.Tensor | None]
-) -> tuple[torch.Tensor | None, ...]:
-    """Replaces the results of a node by zeros if all of its arguments are zero. Does not wait."""
-    given = [each for each in arguments if each is not None]
-    if not given or any(each.layout != torch.strided for each in given):
-        return tuple(results)
-    has_gradient = torch.stack([each.any().to(given[0].device) for each in given]).any()
-    return tuple(
-        each
-        if each is None or each.layout != torch.strided
-        else torch.where(has_gradient.to(each.device), each, 0)
-        for each in results
-    )

@@ -10,6 +10,7 @@ import torch
 from torch.autograd.graph import Node
 
 from hora._internal.script_warnings import warn
+from hora.diagnosis.advice import DATA_PARALLEL_REMEDY
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.loader.passes import Pass
@@ -18,6 +19,7 @@ from hora.torch.loader.training_counts import counts
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer import activity
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
+from hora.torch.optimizer.part_share import Share
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 
@@ -29,6 +31,7 @@ class _Source(NamedTuple):
     current: weakref.ref[Pass]
     check: PrefetchCheck  # the script may still use the batches after it has dropped the loader
     division: int  # that of the batch whose rank weight the optimizer has
+    had_passes: bool  # the optimizer had gradients when it got that weight
 
 
 _PASS_OPTIMIZERS = (
@@ -55,19 +58,28 @@ class PartWeights:
             self._process_set = optimizer.process_set
         return self._process_set
 
+    def parameters(self) -> set[int]:
+        """Returns the ``id`` of each parameter of the optimizers."""
+        return {id(x) for each in self._optimizers() for x in each._reducer.parameters}
+
     def apply(self, current: Pass | None) -> None:
         """Sets the weight of the pass's latest batch. None removes the weight."""
         part = current.latest if current is not None else None
+        share = None if part is None or part.is_equal else Share(part.size, part.total)
+        rescaled: set[torch.Tensor] = set()
         for optimizer in self._optimizers():
             source = _sources.get(optimizer._reducer)
+            has_passes = _has_unreported_passes(optimizer)
+            if source is not None and has_passes and not source.had_passes:
+                source.check.count_training()
             if current is not None:
                 _check_same_division(source.current() if source else None, current)
                 references = weakref.ref(optimizer), weakref.ref(current)
-                source = _Source(*references, current.prefetch_check, current.division)
+                source = _Source(*references, current.prefetch_check, current.division, has_passes)
                 _sources[optimizer._reducer] = source
             elif source is not None:
-                _sources[optimizer._reducer] = source._replace(division=0)
-            optimizer._set_part_size(None if part is None or part.is_equal else part.size)
+                _sources[optimizer._reducer] = source._replace(division=0, had_passes=has_passes)
+            optimizer._set_share(share, rescaled)
 
     def check_cancel(self, call: str, division: int, nodes: Sequence[Node]) -> None:
         """Raises unless the parameters behind ``nodes`` have the rank weights of this division.
@@ -94,12 +106,12 @@ class PartWeights:
                 "the optimizer has those of another batch, or the loader has ended. Call "
                 "backward() before you take the next batch. With a prefetcher or zipped loaders, "
                 "pass drop_last=True and batch sizes that are multiples of "
-                f"{len(self.process_set.ranks)}"
+                f"{len(self.process_set.ranks)}. {DATA_PARALLEL_REMEDY}"
             )
         others = [each for each in TrackedParameters.instances if not _has_weights(each, division)]
         if others:
             unweighted = {id(parameter) for each in others for parameter in each.parameters}
-            unweighted -= {id(x) for each in optimizers for x in each._reducer.parameters}
+            unweighted -= self.parameters()
             reached = (id(getattr(each, "variable", None)) for each in graph_nodes(nodes))
             if unweighted and not unweighted.isdisjoint(reached):
                 return f"it reaches an optimizer that lacks them. {_PASS_OPTIMIZERS}"
@@ -110,12 +122,25 @@ class PartWeights:
         return [each for each in alive if each is not None]
 
 
+def optimizers_with_loader() -> list[DistributedOptimizer]:
+    """Returns the optimizers that have got a batch of a wrapped loader."""
+    reducers = (each() for each in _sources.keyrefs())  # a copy, because a thread may add one
+    alive = [_sources[each].optimizer() for each in reducers if each is not None]
+    return [each for each in alive if each is not None]
+
+
 def _has_weights(parameters: TrackedParameters, division: int) -> bool:
     """Returns whether the optimizer of these parameters has the rank weights of the division."""
     for reducer, source in _sources.items():
         if reducer._tracked is parameters and (optimizer := source.optimizer()) is not None:
             return optimizer._script_weight is None and source.division == division
     return not (division or parameters._is_weighted)
+
+
+def _has_unreported_passes(optimizer: DistributedOptimizer) -> bool:
+    """Returns whether a ``DistributedOptimizer``, which reports only its steps, has gradients."""
+    reducer = optimizer._reducer
+    return not optimizer._contract.owns_gradients and (reducer.has_passes or reducer.is_reduced)
 
 
 def _on_training(reducer: GradientReducer, is_step: bool) -> None:
@@ -126,7 +151,13 @@ def _on_training(reducer: GradientReducer, is_step: bool) -> None:
     elif is_step and source is None:
         counts.without_loader += 1
     if source is not None and (optimizer := source.optimizer()) is not None:
-        source.check.check_training(is_step=is_step, needs_sizes=optimizer._script_weight is None)
+        source.check.check_training(
+            is_step=is_step,
+            has_backward=not is_step or _has_unreported_passes(optimizer) > source.had_passes,
+            needs_sizes=optimizer._script_weight is None,
+        )
+        if source.had_passes:  # this is the step that applies them
+            _sources[reducer] = source._replace(had_passes=False)
 
 
 activity.observers.append(_on_training)
@@ -157,12 +188,13 @@ def _check_same_division(other: Pass | None, current: Pass) -> None:
         if is_different := other.division != current.division:
             other.has_gradients = False  # check_weighted would name another remedy
     elif (zipped := current.zipped_check) is not None:  # the script may repeat its batches
-        is_different = zipped.has_ended and zipped.divisions != {current.division}
+        is_different = zipped.is_complete and zipped.divisions != {current.division}
     if is_different:
         warn(
             "wrap_loader: the optimizer has got batches of two loaders that the ranks divide in "
             "different proportions, but it can weight only the last one. Use batch sizes that are "
-            "equal, or multiples of the number of ranks, and pass drop_last=True",
+            "equal, or multiples of the number of ranks, and pass drop_last=True. "
+            f"{DATA_PARALLEL_REMEDY}",
             RuntimeWarning,
         )
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
-from typing import Any, NamedTuple
+from itertools import count, islice
+from typing import Any
 
-import numpy
 import torch
 from torch.utils.data import DataLoader
 
@@ -17,33 +17,7 @@ from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.loader.batch_stream import BatchStream, Position, checksum_of
 from hora.torch.loader.prefetch_check import PrefetchCheck
 from hora.torch.loader.training_counts import counts
-
-
-class Part(NamedTuple):
-    """This rank's part of a batch."""
-
-    batch: Any  # the keys of all ranks
-    keys: Any  # those that this rank loads
-    size: int  # 0 if the rank only repeats a sample
-    total: int  # the number of samples of all ranks
-    is_equal: bool  # all ranks have parts of the same size
-
-    @property
-    def division(self) -> int:
-        """A number that is equal for two batches if they need the same rank weights."""
-        return 0 if self.is_equal else self.total
-
-
-def divide(batch: Any, rank: int, ranks: int) -> Part:
-    """Returns a rank's contiguous part. A key that is not a sequence counts as one sample."""
-    is_array = isinstance(batch, (torch.Tensor, numpy.ndarray)) and batch.ndim > 0
-    if not (is_array or isinstance(batch, list)):
-        return Part(batch, batch, int(rank == 0), 1, ranks == 1)
-    size, remainder = divmod(len(batch), ranks)
-    first = rank * size + min(rank, remainder)
-    size += rank < remainder
-    keys = batch[first : first + size] if size else batch[:1]
-    return Part(batch, keys, size, len(batch), not remainder)
+from hora.torch.parts.part import Part, divide
 
 
 class Pass:
@@ -56,6 +30,7 @@ class Pass:
     Attributes:
         original: The script's loader.
         group: The ``reset_count`` of the ranks that divide the batches.
+        has_ended: Whether the script has reached the end of the iterator.
         is_left: Whether the script has dropped its iterator, as after a ``break``.
         latest: The part that the script has received last.
         counts_at_batch: The ``TrainingCounts`` at that time.
@@ -70,17 +45,19 @@ class Pass:
         self.original = original
         self.stream = stream
         self.group = reset_count()
-        self.is_left = self.has_gradients = False
-        self.counts_at_batch = replace(counts)
+        self.has_ended = self.is_left = self.has_gradients = False
+        self.counts_at_batch = counts.copy()
         self._training_at_start = counts.total
         self._place = rank_in_set(process_set)
         self.prefetch_check = PrefetchCheck(*self._place)
         self.zipped_check: PrefetchCheck | None = None
         self._has_started = False
+        self._started_at = self._taken_at = next(_clock)
         self._depth = 0
         self._loading: deque[Part] = deque()  # read from the stream, and not yet taken
         self._unrequested: deque[Any] = deque()  # the keys of those that PyTorch has not requested
         self.latest: Part | None = None
+        _passes[self] = None
 
     def __iter__(self) -> Pass:
         return self
@@ -104,15 +81,24 @@ class Pass:
         self._read(largest_depth - self._depth)
         return self._depth
 
-    def _read(self, count: int) -> None:
-        for batch in islice(self.stream, count):
+    def _read(self, batches: int) -> None:
+        for batch in islice(self.stream, batches):
             self._loading.append(divide(batch, *self._place))
             self._unrequested.append(self._loading[-1].keys)
 
     @property
-    def has_ended(self) -> bool:
-        """Whether the script has reached the end of the iterator."""
-        return self.prefetch_check.has_ended
+    def next_part(self) -> Part:
+        """The oldest part that is being loaded."""
+        return self._loading[0]
+
+    def end(self) -> None:
+        """Records that the script has asked for a batch after the last one."""
+        self.has_ended = True
+        self.prefetch_check.count_end()
+
+    def leave(self) -> None:
+        """Records that the script has dropped its iterator. It may run while Python exits."""
+        self.is_left = self.prefetch_check.is_left = True
 
     @property
     def is_running(self) -> bool:
@@ -140,8 +126,13 @@ class Pass:
             return False
         self.latest = self._loading.popleft()
         self.stream.position.yielded += 1
-        self.counts_at_batch = replace(counts)
+        self.counts_at_batch = counts.copy()
         self.has_gradients = torch.is_grad_enabled()
+        self._taken_at = next(_clock)
+        for other in _all_passes():  # zipped passes have both started before their batches
+            is_peer = other is not self and other._place == self._place
+            if is_peer and (not other.is_running or other._taken_at < self._started_at):
+                other.prefetch_check.other = self.prefetch_check
         return True
 
     def is_exhausted(self) -> bool:
@@ -154,6 +145,21 @@ class Pass:
         if self.latest is None:
             return position
         return replace(position, checksum=checksum_of(self.latest.batch))
+
+
+_passes: weakref.WeakKeyDictionary[Pass, None] = weakref.WeakKeyDictionary()
+_clock = count()  # orders the starts and the batches of all passes
+
+
+def _all_passes() -> list[Pass]:
+    references = _passes.keyrefs()  # a copy, because another thread may add one
+    return [alive for each in references if (alive := each()) is not None]
+
+
+def running_passes() -> list[Pass]:
+    """Returns the passes of all loaders that have yielded a batch, and may yield further ones."""
+    group = reset_count()
+    return [x for x in _all_passes() if x.is_running and x.latest is not None and x.group == group]
 
 
 class PartSampler:

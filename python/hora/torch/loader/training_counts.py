@@ -19,5 +19,9 @@ class TrainingCounts:
     weighted: int = 0
     without_loader: int = 0
 
+    def copy(self) -> TrainingCounts:
+        """Returns the current values. It is several times as fast as ``dataclasses.replace``."""
+        return TrainingCounts(self.total, self.weighted, self.without_loader)
+
 
 counts = TrainingCounts()

@@ -21,15 +21,17 @@ from hora.process_sets import ProcessSet
 from hora.torch.loader.arguments import check_loader, checked_optimizers
 from hora.torch.loader.batch_stream import BatchStream, Position
 from hora.torch.loader.draw_check import DrawCheck
+from hora.torch.loader.gather import gather
 from hora.torch.loader.generators import get_states, own_generators, set_states
+from hora.torch.loader.gradients import BatchGradient
 from hora.torch.loader.part_weights import PartWeights, check_weighted
-from hora.torch.loader.passes import Part, PartSampler, Pass, divide
+from hora.torch.loader.passes import PartSampler, Pass
 from hora.torch.loader.prefetch_check import PrefetchCheck
 from hora.torch.loader.progress import Progress, Saved
-from hora.torch.loader.results import BatchResults
-from hora.torch.loader.rows import gather
-from hora.torch.loader.sums import reduce
 from hora.torch.loader.worker_seeds import seeding_workers
+from hora.torch.parts.part import Part, divide
+from hora.torch.parts.results import BatchResults
+from hora.torch.parts.sums import reduce
 
 __all__ = ["WrappedLoader", "wrap_loader"]
 
@@ -51,14 +53,14 @@ def wrap_loader(
     """Returns a loader that divides each batch of ``loader`` among the ranks.
 
     Together, the ranks get exactly the batches that ``loader`` yields on rank 0. Each rank loads
-    only its contiguous part. If the parts differ in size, each optimizer gets the size of the
-    latest one as its rank weight, until the loader's end. A rank without a sample repeats one with
-    the rank weight 0, so all ranks make the same steps.
+    only its contiguous part. If the parts differ in size, each backward pass counts with the size
+    of the latest one as its rank weight, until the loader's end. A rank without a sample repeats
+    one with the rank weight 0, so all ranks make the same steps.
 
     All ranks must wrap their loaders in the same order. An iteration over the loader is collective:
     all ranks start it, and leave it after the same batch. A batch that raises on one rank counts as
-    taken. The ranks may have different numbers of workers, which start to load at the first
-    ``next``. ``loader`` itself still yields whole batches on one rank.
+    taken, except after a ``timeout``. The ranks may have different numbers of workers, which start
+    to load at the first ``next``. ``loader`` itself still yields whole batches on one rank.
 
     The script's generators advance as they do in one process, except that hora reads the sampler up
     to 32 batches ahead of the workers of any rank. The workers draw different random numbers on
@@ -70,9 +72,12 @@ def wrap_loader(
     - The batch size is smaller than the number of ranks.
     - The parts differ in size, and a step lacks the rank weights because its optimizer is not an
       argument. Two zipped loaders that need different rank weights also cause a warning.
-    - The parts differ in size, and the script prefetches: it takes n further batches before it uses
-      the first, and uses n after the loader's end, as ``list(loader)`` does too. This warning is
-      incomplete. It misses ``itertools.cycle``, and a prefetcher that never ends.
+    - A backward pass or a call such as ``gather`` may belong to another batch than the latest one,
+      and that batch would give another result. The causes are a prefetcher, a window of batches,
+      ``itertools.cycle``, a call after the loop, and a call on another loader. A script that only
+      skips batches makes the same calls, and also gets the warning.
+    - A rank without a sample loses gradients that the script has assigned, or has accumulated after
+      ``set_weight``.
 
     Args:
         loader: A ``DataLoader`` over a map-style dataset, with any sampler or batch sampler. With
@@ -148,7 +153,9 @@ class WrappedLoader(DataLoader[T_co]):
 
         It is 0 if the rank only repeats a sample. Use it as the ``count`` of a ``MetricAverager``.
         """
-        return self._results("part_size", False, needs_sizes=True).size if self._selected else 0
+        return (
+            self._results("part_size", False, needs_sizes=True).part.size if self._selected else 0
+        )
 
     def sum(self, value: Value, *, with_grad: bool = False) -> Value:
         """Returns the sum over the whole latest batch, given that over this rank's part.
@@ -182,9 +189,10 @@ class WrappedLoader(DataLoader[T_co]):
     def mean(self, value: Any, count: Number | None = None, *, with_grad: bool = False) -> Any:
         """Returns the mean over the whole latest batch, given that over this rank's part.
 
-        Collective. This call trains with padding, and needs no gathered outputs:
+        Collective. This call trains a causal model of Transformers, which shifts its labels, and
+        needs no gathered outputs:
 
-            loss = loader.mean(loss, (labels != -100).sum(), with_grad=True)
+            loss = loader.mean(loss, (labels[:, 1:] != -100).sum(), with_grad=True)
 
         Args:
             value: As for ``sum``. The mean of integers is a floating-point number.
@@ -222,11 +230,13 @@ class WrappedLoader(DataLoader[T_co]):
                 such as file names. The rows are the first dimension, and a sample may have any
                 number of them. Rows of different lengths, as after padding, need a list. A list or
                 a tuple has one item per row, and causes a warning if its items are evidently
-                fields. A dict or another mapping is gathered field by field, and gives a dict.
+                fields. A namedtuple is gathered field by field. So is a dict or another mapping,
+                which gives a dict.
             *more: Further fields. The result is then a tuple of the gathered fields.
-            with_grad: Whether the result keeps its gradient. If all ranks compute the same loss
-                from it, ``backward()`` leaves the gradient of one process in the parameters. That
-                needs the batch's rank weights, so ``backward()`` raises ``UsageError`` after
+            with_grad: Whether the tensors keep their gradient, also those inside objects. If all
+                ranks compute the same loss from them, ``backward()`` leaves the gradient of one
+                process in the parameters, and ``torch.autograd.grad`` returns it for parameters.
+                That needs the batch's rank weights, so both raise ``UsageError`` after
                 ``set_weight``, or if an optimizer is not an argument of ``wrap_loader``.
         """
         gathered = gather(self._results("gather", with_grad), (rows, *more))
@@ -236,10 +246,16 @@ class WrappedLoader(DataLoader[T_co]):
         if self._selected is None:
             raise UsageError(f"{call}: this loader has yielded no batch. Call it inside the loop")
         part, check = self._selected
-        check.check_call(call, needs_sizes=needs_sizes)
-        weights = partial(self._weights.check_cancel, call, part.division) if with_grad else None
-        sizes = part.size, part.total, part.is_equal
-        return BatchResults(self._name, call, self._process_set, *sizes, weights)
+        check.check_call(call, needs_sizes=needs_sizes, with_grad=with_grad)
+        attach = None
+        if with_grad:
+            if self._draw_check is not None:
+                self._draw_check.has_shared_loss = True
+            check_weights = partial(self._weights.check_cancel, call, part.division)
+            attach = BatchGradient(
+                call, self._process_set, part, check_weights, self._weights.parameters
+            ).attach
+        return BatchResults(f"{self._name}.{call}", call, self._process_set, part, attach)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the position in the latest iteration, valid for any number of ranks.
@@ -299,6 +315,8 @@ class WrappedLoader(DataLoader[T_co]):
         loaded = start.position
         current = Pass(self._original, self._new_stream(loaded), self._process_set)
         self._progress.start(current)
+        if self._selected is not None:
+            current.prefetch_check.follow(self._selected[1])
         # An earlier process has drawn the seed of a resumed pass, and that of persistent workers.
         has_workers = self._iterator is not None
         has_seed = bool(loaded or (self.persistent_workers and self._passes and not has_workers))
@@ -354,7 +372,7 @@ class WrappedLoader(DataLoader[T_co]):
             self._draw_check.count_batch()
 
     def _on_end(self, ended: Pass) -> None:
-        ended.prefetch_check.count_end()
+        ended.end()
         outer = self._progress.running_pass()
         if outer is not None and outer.latest is not None:
             self._select_batch(outer)
@@ -401,20 +419,22 @@ class _Iterator:
         for _ in range(source.start()):
             self._batches._try_put_index()
         loader._check_batch_size(source)
+        received = getattr(self._batches, "_rcvd_idx", None)  # None without workers
         try:
             batch = next(self._batches)
         except StopIteration:
             loader._on_end(current)
             raise
         except Exception as error:  # the script may skip a batch that has failed to load
-            if source.take() and not isinstance(error, HoraError):
+            is_kept = received is not None and received == self._batches._rcvd_idx  # a timeout
+            if not is_kept and source.take() and not isinstance(error, HoraError):
                 loader._on_batch(source)  # as on the ranks that have loaded their parts
             raise
         source.take()
-        source.prefetch_check.count_batch(source.division)
         loader._on_batch(source)
+        source.prefetch_check.count_batch(batch, source.division)
         return batch
 
     def __del__(self) -> None:
         if self._pass is not None:
-            self._pass.is_left = True
+            self._pass.leave()

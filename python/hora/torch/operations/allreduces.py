@@ -54,8 +54,6 @@ _run = race_check.run
 _submit = race_check.submit
 _no_compression = Compression.none
 
-chosen_op = resolve_op  # name in release 0.1
-
 
 def allreduce_(  # noqa: PLR0917 - Horovod's signature
     tensor: torch.Tensor,

@@ -31,6 +31,7 @@ class _Collective(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, forward: _Forward, *tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
         results, ctx.gradient = forward()
+        ctx.communicates = True  # see ignore_if_empty
         return tuple(results)
 
     @staticmethod

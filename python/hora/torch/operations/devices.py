@@ -142,8 +142,6 @@ def _launch_needs() -> tuple[bool, bool]:
     return torch._C._get_deterministic_algorithms(), c10d is not None and bool(c10d._pg_map)
 
 
-used_on_current_stream = record_current_stream  # name in release 0.1
-
 _core.set_cuda_callbacks(
     _current_stream, _allocate, record_current_stream, _empty_cache, _launch_needs
 )

@@ -22,8 +22,10 @@ from typing import Any
 
 import torch
 
+from hora import runtime
 from hora._internal.script_warnings import warn
 from hora.core.ops import ReduceOp, SequenceCounter
+from hora.diagnosis.advice import DATA_PARALLEL_REMEDY
 from hora.errors import HoraError, UsageError
 from hora.membership import detect
 from hora.process_sets import ProcessSet, global_process_set, id_of
@@ -45,7 +47,9 @@ from hora.torch.optimizer.parameter_names import (
     distinct_parameters,
     names_from_pairs,
 )
+from hora.torch.optimizer.part_share import Share, rescale_gradients
 from hora.torch.optimizer.partial_step import VERIFIED, is_compiling
+from hora.torch.optimizer.reducer import carried_gradients
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
 from hora.torch.optimizer.reducer.contract import REDUCES_IN_STEP
@@ -160,7 +164,8 @@ class DistributedOptimizer(WrappedOptimizer):
     _set_id: int  # the ID that the process set had when the reducer was built
     _initial_groups: int  # the number of parameter groups at that time
     _script_weight: float | None = None  # from set_weight
-    _part_size: int | None = None  # from wrap_loader, while the ranks' parts differ
+    _share: Share | None = None  # from wrap_loader, while the ranks' parts differ
+    _is_rescaled = False  # the present local gradients have had another share
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,
@@ -653,12 +658,53 @@ class DistributedOptimizer(WrappedOptimizer):
         Args:
             weight: The number of samples or tokens behind this rank's gradient; 0 if it has none.
         """
-        self._strategy.set_weight(0 if self._part_size == 0 else weight)
+        if self._is_rescaled and self._reducer.has_passes:
+            warn(
+                "set_weight(): earlier backward passes of this step already count with the rank "
+                "weights of wrap_loader. Call set_weight() before the step's first backward pass",
+                RuntimeWarning,
+            )
+        self._is_rescaled = False
+        self._strategy.set_weight(0 if self._share and not self._share.size else weight)
         self._script_weight = float(weight)
 
-    def _set_part_size(self, size: int | None) -> None:
-        """Sets this rank's number of samples in a wrapped loader's batch; None for equal parts."""
-        self._part_size = size
+    def _set_share(self, share: Share | None, rescaled: set[torch.Tensor]) -> None:
+        """Gives the following backward passes this rank's share of a wrapped loader's batch.
+
+        ``rescaled`` collects the parameters whose gradients the loader's optimizers have rescaled.
+        """
+        reducer = self._reducer
+        if not reducer.has_passes:
+            self._is_rescaled = False
+        if share != self._share and self._strategy.reduces_gradients and not reducer.is_suspended:
+            self._keep_earlier_passes(share, rescaled)
+        self._share = share
+        self._apply_weight()
+
+    def _keep_earlier_passes(self, share: Share | None, rescaled: set[torch.Tensor]) -> None:
+        parameters = [each for each in self._averaged_parameters() if each not in rescaled]
+        if self._reducer.has_passes and self._script_weight is None:
+            self._reducer.before_rescaling()
+            rescale_gradients(parameters, self._share, share, len(self.process_set.ranks))
+            rescaled.update(parameters)
+            self._is_rescaled = True
+            return
+        carried_gradients.release(parameters)
+        if share and not share.size and self._reducer.has_local_gradients():
+            warn(
+                f"wrap_loader: a batch of {share.total} has no sample for rank {runtime.rank()}, "
+                "so the next average omits the gradients that this rank has assigned, or has "
+                "accumulated after set_weight(). Pass drop_last=True, or call "
+                f"optimizer.synchronize() before you take the next batch. {DATA_PARALLEL_REMEDY}",
+                RuntimeWarning,
+            )
+
+    def _averaged_parameters(self) -> list[torch.Tensor]:
+        """Returns the parameters whose gradients this optimizer averages."""
+        return self._reducer.parameters
+
+    def _apply_weight(self) -> None:
+        size = self._share.size if self._share else None
         weight = size if size == 0 or self._script_weight is None else self._script_weight
         if weight is None:
             self._reducer.set_weight(None)
@@ -760,13 +806,27 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _step_state(self) -> dict[str, Any]:
         """Returns the progress within a step, which ``state_dict`` omits."""
-        passes = {"passes_per_step": self._settings.passes}
-        return self._reducer.step_state() | self._synchronizer.step_state() | passes
+        reducer = self._reducer
+        own = {
+            "passes_per_step": self._settings.passes,
+            "share": self._share and list(self._share),
+            "has_passes": reducer.has_passes,
+            "is_carried": carried_gradients.carries_any(reducer.parameters),
+        }
+        return reducer.step_state() | self._synchronizer.step_state() | own
 
     def _load_step_state(self, saved: dict[str, Any]) -> None:
         self.set_backward_passes_per_step(saved["passes_per_step"])
         self._synchronizer.load_step_state(saved)
         self._reducer.load_step_state(saved)
+        # Commits of release 0.9 lack these keys.
+        self._share = Share(*saved["share"]) if saved.get("share") else None
+        if saved.get("has_passes"):
+            self._reducer.mark_local()
+        parameters = self._averaged_parameters()
+        carried_gradients.release(parameters)
+        for parameter in parameters if saved.get("is_carried") else ():
+            carried_gradients.carry(parameter)
 
     def _rebuild_for(self, process_set: ProcessSet, group_count: int) -> None:
         """Rebuilds the reducer if the process set has changed or added groups must be removed.

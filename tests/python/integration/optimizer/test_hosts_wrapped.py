@@ -45,16 +45,15 @@ def test_gpt_ends_with_the_weights_of_one_process(four, expected, backend):
 
 
 def test_gpt_resumes_with_the_recipe_of_the_manual(four, expected, tmp_path):
-    (recipe,) = (block.text for block in manual.python() if "stateful" in block.text)
+    (recipe,) = (block.text for block in manual.python() if '"loader": loader}' in block.text)
     checkpoint = str(tmp_path / "checkpoint.pt"), recipe
     assert four.call(on_rank.train_gpt, True, 1, checkpoint) != expected
     assert four.call(on_rank.train_gpt, True, EPOCHS, checkpoint) == expected
     assert four.call(on_rank.train_gpt, True, 0, checkpoint) == expected  # only loads the file
 
 
-def test_streaming_recipe_of_the_manual_equals_one_process(four):
-    (recipe,) = (block.text for block in manual.python() if "in whole_batches" in block.text)
-    for found, expected in four.call(on_rank.train_on_stream, recipe):
+def test_divided_model_on_a_stream_equals_one_process(four):
+    for found, expected in four.call(on_rank.train_on_stream):
         assert found == pytest.approx(expected)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import UserDict
+from collections import UserDict, namedtuple
 
 import numpy
 import pytest
@@ -197,7 +197,75 @@ def test_sequence_of_fields_causes_a_warning_and_one_of_rows_does_not(hvd, size,
         assert len(loader.gather(kind(torch.eye(size)))) == size * hvd.size()
         for scores in torch.ones(3, size), numpy.ones((3, size)):  # a selection of rows
             assert len(loader.gather(list(scores))) == 3 * hvd.size()
-        pairs = [(part / 2, part), (part, list(map(str, part)))] + [(part, part)] * (size != 2)
+        boxes = [torch.tensor([0.0] * size) for _ in range(3)]  # several for each sample
+        assert len(loader.gather(boxes)) == 3 * hvd.size()
+        pairs = [(part / 2, part), (part, list(map(str, part)))]
+        pairs += [(part, part)] * (size != 2 and kind is tuple)
+        pairs += [(torch.ones(size, 2), torch.ones(size, 3))] * (size != 2)
         for pair in pairs:
             with pytest.warns(RuntimeWarning, match=r"2 fields.*gather\(scores, labels\)"):
                 assert len(loader.gather(kind(pair))) == 2 * hvd.size()
+
+
+Pair = namedtuple("Pair", "start end")
+
+
+@pytest.mark.depends_on_size
+def test_namedtuple_is_gathered_field_by_field_and_keeps_its_type(hvd):
+    for loader, part, batch in with_whole_batches(hvd):
+        found = loader.gather({"span": Pair(part, (-part).tolist())})["span"]
+        assert_same(found, Pair(batch, (-batch).tolist()))
+
+
+@pytest.mark.depends_on_size
+def test_list_of_views_sends_and_returns_only_the_elements_of_each_row(hvd, engine):
+    for loader, part, batch in with_whole_batches(hvd):
+        table = part[:, None].float().repeat(1, 4096)
+        before = len(engine.calls)
+        rows = loader.gather([row[:2048] for row in table.requires_grad_()])
+        assert_same(torch.stack(rows), batch[:, None].float().repeat(1, 2048))
+        assert sum(x.nbytes for call in engine.calls[before:] for x in call.input) < table.nbytes
+        assert {row.untyped_storage().nbytes() for row in rows} == {2048 * 4}
+
+
+def test_tensors_of_any_kind_inside_objects_keep_their_type_and_values(hvd):
+    def rows_of(samples):
+        tables = [each * torch.eye(3) for each in samples]
+        return [(x.to_sparse(), x.T[1:], (x * 1j).conj(), x[:0], x[0, 0].bool()) for x in tables]
+
+    for loader, part, batch in with_whole_batches(hvd):
+        assert_same(loader.gather(rows_of(part)), rows_of(batch))
+
+
+@pytest.mark.ranks(2)
+def test_object_that_one_rank_cannot_serialize_raises_on_all_ranks(hvd):
+    loader, _, _ = next(with_whole_batches(hvd))
+    with pytest.raises(hvd.UsageError, match=r"serialize the object of rank 1 \(.*generator"):
+        loader.gather([(each for each in ()) if hvd.rank() == 1 else None])
+
+
+def test_contiguous_rows_are_sent_without_a_copy(hvd, engine):
+    loader, part, _ = next(with_whole_batches(hvd))
+    scores = torch.ones(len(part), 5)
+    loader.gather(scores, part)
+    assert engine.calls[-1].input[0].data_ptr() == scores.data_ptr()
+
+
+def test_results_without_a_gradient_accept_any_change_in_place(hvd):
+    loader, part, _ = next(with_whole_batches(hvd))
+    weight = torch.ones((), requires_grad=True)
+    with torch.no_grad():
+        results = [*loader.gather(part * weight, part)[:1], loader.gather([part * weight])[-1]]
+        results += [call(x) for call in (loader.sum, loader.mean) for x in (weight, part * weight)]
+        results.append(loader.mean(part * weight, 2))
+    for each in results:
+        assert each.add_(weight).requires_grad
+
+
+@pytest.mark.ranks(2)
+def test_error_of_a_squeezed_part_names_squeeze_and_not_padding(hvd):
+    loader = hvd.wrap_loader(DataLoader(torch.ones(hvd.size() + 1, 4, 1), hvd.size() + 1))
+    for part in loader:
+        with pytest.raises(hvd.MismatchError, match=r"dimensions differ\. squeeze\(\)") as error:
+            loader.gather(part.squeeze())
+        assert "pads" not in str(error.value)

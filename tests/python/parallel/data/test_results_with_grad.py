@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+from collections import deque
 from functools import partial
 
 import pytest
@@ -109,18 +110,6 @@ def test_fields_of_one_call_have_their_own_backward_passes(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_no_sync_is_exact_for_batches_that_the_ranks_divide_alike(hvd):
-    trainer, size = Trainer(hvd), hvd.size() + 1
-    loader = loader_of(hvd, [size, size], trainer)
-    batches = iter(loader)
-    with trainer.optimizer.no_sync():
-        loader.gather(trainer.model(next(batches)), with_grad=True).std().backward()
-    loader.gather(trainer.model(next(batches)), with_grad=True).std().backward()
-    (2 * trainer.original(whole(size)).std()).backward()
-    trainer.assert_same_gradient()
-
-
-@pytest.mark.ranks(2)
 @pytest.mark.parametrize("empty", ["division of each term", "number"])
 def test_rank_with_the_count_0_contributes_nothing(hvd, empty):
     def mean_of(model, rows):
@@ -150,13 +139,14 @@ def test_batch_without_any_term_has_the_mean_nan_and_no_gradient(hvd):
     assert math.isnan(loss.item()) and trainer.model.weight.grad.item() == 0
 
 
-def test_backward_pass_of_a_result_does_not_communicate(hvd, engine):
+def test_autograd_grad_under_no_sync_does_not_communicate(hvd, engine):
     loader = loader_of(hvd, [hvd.size() + 1], trainer := Trainer(hvd))
     for part in loader:
         for call in CALLS.values():
             loss = call(loader, trainer.model(part))
             before = len(engine.calls)
-            torch.autograd.grad(loss, trainer.model.weight)
+            with trainer.optimizer.no_sync():
+                torch.autograd.grad(loss, trainer.model.weight)
             assert len(engine.calls) == before
 
 
@@ -209,3 +199,65 @@ def test_error_of_padded_rows_names_the_remedies_that_keep_the_gradient(hvd):
     message = r"fields\[1\] has .* shape \[1\] .* rank 0, but .*list\(fields\[1\]\).*loader\.mean"
     with pytest.raises(hvd.MismatchError, match=message):
         loader.gather(part.long(), part.expand(1, 1 + hvd.rank()), with_grad=True)
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.parametrize("wrap", ["wrap_optimizer", "DistributedOptimizer"])
+def test_autograd_grad_gives_the_gradient_of_one_process_which_may_be_assigned(hvd, wrap):
+    trainer, sizes = Trainer(hvd, wrap), [2 * hvd.size(), hvd.size() + 1, 1]
+    loader = loader_of(hvd, sizes, trainer)
+    parameters, unused = list(trainer.model.parameters()), nn.Parameter(torch.ones(1))
+    for size, part in zip(sizes, loader, strict=True):
+        for name, call in CALLS.items():
+            total = getattr(trainer.original(whole(size)), name.replace("gather", "sum"))()
+            expected = torch.autograd.grad(total.square(), list(trainer.original.parameters()))
+            loss = call(loader, trainer.model(part)).square()
+            with pytest.raises(RuntimeError, match="allow_unused=True"):
+                torch.autograd.grad(loss, unused, retain_graph=True)
+            *found, nothing = torch.autograd.grad(loss, [*parameters, unused], allow_unused=True)
+            torch.testing.assert_close(found, list(expected))
+            assert nothing is None
+            for parameter, gradient in zip(parameters, found, strict=True):
+                parameter.grad = gradient
+            trainer.optimizer.step()
+            torch.testing.assert_close([each.grad for each in parameters], list(expected))
+
+
+class Slotted:
+    __slots__ = ("rows",)
+
+    def __init__(self, rows):
+        self.rows = deque([rows])
+
+
+@pytest.mark.depends_on_size
+def test_with_grad_alone_decides_on_the_gradient_of_tensors_inside_objects(hvd):
+    trainer, sizes = Trainer(hvd), [hvd.size() + 1, 1]
+    loader = loader_of(hvd, sizes, trainer)
+    for size, part in zip(sizes, loader, strict=True):
+        own = list(map(Slotted, trainer.model(part)))
+        assert not any(each.rows[0].requires_grad for each in loader.gather(own))
+        rows = [each.rows[0] for each in loader.gather(own, with_grad=True)]
+        torch.cat(rows).cumsum(0).square().sum().backward()
+        trainer.original(whole(size)).cumsum(0).square().sum().backward()
+        trainer.assert_same_gradient()
+
+
+SELECTIONS = {
+    "tensor": lambda loader, rows: loader.gather(rows, with_grad=True),
+    "list": lambda loader, rows: torch.stack(loader.gather(list(rows), with_grad=True)),
+    "vector": lambda loader, rows: loader.sum(rows.sum(0).repeat(2), with_grad=True) / 2,
+}
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("kind", SELECTIONS)
+def test_result_has_a_gradient_on_a_rank_without_selected_rows(hvd, kind):
+    trainer = Trainer(hvd)
+    loader = loader_of(hvd, [2 * hvd.size()], trainer)
+    for part in loader:
+        rows = trainer.model(part) if part.max() <= 2 else part[:0]
+        SELECTIONS[kind](loader, rows).sum().square().backward()
+        trainer.optimizer.step()
+    trainer.original(whole(2)).sum().square().backward()
+    trainer.assert_same_gradient()

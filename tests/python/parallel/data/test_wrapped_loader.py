@@ -7,10 +7,12 @@ import cProfile
 import gc
 import io
 import itertools
+import multiprocessing
 import pstats
 import random
 import warnings
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from unittest import mock
 
@@ -253,6 +255,24 @@ def test_batch_that_fails_to_load_can_be_skipped(hvd):
     assert loader.gather(next(batches)).tolist() == [0, 1, 2]
 
 
+def test_retry_after_a_timeout_gets_the_parts_of_the_same_batch(hvd):
+    is_released = multiprocessing.get_context("fork").Event()
+
+    def collate(samples):
+        is_released.wait()
+        return torch.tensor(samples)
+
+    size = hvd.size()
+    original = DataLoader(range(2 * size + 1), 2 * size, collate_fn=collate, timeout=0.05, **FORK)
+    loader = hvd.wrap_loader(original)
+    batches = iter(loader)
+    with pytest.raises(RuntimeError, match="timed out"):
+        next(batches)
+    is_released.set()
+    batches._batches._timeout = 0
+    assert [loader.part_size for _ in batches] == [2, hvd.rank() == 0]
+
+
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("workers", [0, 1])
 def test_batches_that_fail_on_one_rank_leave_the_ranks_in_step(hvd, engine, workers):
@@ -463,10 +483,27 @@ def prefetched(batches, depth=1):
     yield from queue
 
 
+def endless_copies(loader):
+    return (batch.clone() for _ in itertools.count() for batch in loader)
+
+
+def in_thread(loader):
+    """Takes each batch in another thread, which could also have read ahead."""
+    batches = iter(loader)
+    with ThreadPoolExecutor(1) as pool:
+        while (batch := pool.submit(next, batches, None).result()) is not None:
+            yield batch
+
+
 READERS = {
     "prefetcher": prefetched,
     "deep prefetcher": lambda loader: prefetched(loader, 2),
     "copying prefetcher": lambda loader: prefetched(map(torch.clone, loader)),
+    "prefetcher that never reaches the end": lambda loader: prefetched(itertools.islice(loader, 3)),
+    "endless prefetcher": lambda loader: itertools.islice(prefetched(endless_copies(loader), 2), 4),
+    "window": lambda loader: list(itertools.islice(endless_copies(loader), 3)),
+    "thread": in_thread,
+    "cycle": lambda loader: itertools.islice(itertools.cycle(loader), 6),
     "list": list,
     "list of copies": lambda loader: list(map(torch.clone, loader)),
 }
@@ -497,7 +534,7 @@ def test_use_of_an_earlier_batch_causes_a_warning_if_the_result_may_be_wrong(hvd
         for name, use in USES.items():
             messages = warnings_of_use(hvd, READERS[reader], use, [2 * size, 2 * size, last])
             assert bool(messages) == (name in wrong), (last, name)
-            assert all(f"multiple of {size}" in message for message in messages)
+            assert all(f"multiple of {size}" in x and "hvd.data_parallel" in x for x in messages)
 
 
 @pytest.mark.ranks(2)
@@ -525,27 +562,100 @@ def test_loops_that_use_the_latest_batch_cause_no_warning(hvd, use):
         list(loader)
         return loader
 
+    def endless(loader):
+        return itertools.islice(endless_copies(loader), 10)
+
+    for reader in iter, after_statistics, endless:
+        assert not warnings_of_use(hvd, reader, USES[use], [hvd.size()] * 3 + [1])
+
+
+@pytest.mark.ranks(2)
+def test_use_of_only_some_batches_causes_a_warning_if_it_may_be_a_total(hvd):
     def with_gaps(loader):
         return (batch for index, batch in enumerate(loader) if index % 3 == 0)
 
-    def skipping(count):
-        return lambda loader: itertools.islice(loader, count, None)
+    size = hvd.size()
+    for last, wrong in (1, ["sum", "gather"]), (size + 1, []):
+        for name, use in USES.items():
+            messages = warnings_of_use(hvd, with_gaps, use, [size] * 3 + [last])
+            assert len(messages) == (name in wrong), (last, name)
+            assert all("add up the results" in message for message in messages)
 
-    for reader in after_statistics, with_gaps, *map(skipping, [1, 4, 5, 21]):
-        assert not warnings_of_use(hvd, reader, USES[use], [hvd.size()] * 21 + [1])
+
+@pytest.mark.ranks(2)
+def test_window_that_spans_two_epochs_causes_a_warning(hvd):
+    def windows(loader):
+        batches = endless_copies(loader)
+        for _ in range(2):
+            yield from list(itertools.islice(batches, 2))
+
+    assert len(warnings_of_use(hvd, windows, USES["step"], [hvd.size(), hvd.size(), 1])) == 1
+
+
+@pytest.mark.ranks(2)
+def test_window_that_counts_each_batch_at_once_causes_a_warning(hvd):
+    def counting(loader):
+        batches = iter(loader)
+        yield from [batch for batch in itertools.islice(batches, 2) if loader.sum(len(batch))]
+
+    assert len(warnings_of_use(hvd, counting, USES["step"], [hvd.size(), 1])) == 1
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("reader", ["plain", "prefetcher", "cycle"])
+def test_accumulation_of_distributed_optimizer_warns_only_about_other_batches(hvd, reader):
+    model, size = nn.Linear(1, 1), hvd.size()
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()))
+    loader = hvd.wrap_loader(DataLoader(torch.ones(2 * size + 1, 1), size), optimizer)
+    with warnings_of_all_ranks(hvd) as messages:
+        for step, inputs in enumerate(READERS.get(reader, iter)(loader), 1):
+            with optimizer.no_sync():
+                model(inputs).mean().backward()
+            if step % 2 == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+        optimizer.step()
+    assert len(messages) == (reader != "plain")
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("place", ["after the epoch", "inside the epoch", "zipped"])
+@pytest.mark.parametrize("has_repeats", [True, False])
+def test_call_on_another_loader_causes_a_warning_if_it_may_lose_rows(hvd, place, has_repeats):
+    size = hvd.size()
+    first = hvd.wrap_loader(DataLoader(range(1 if has_repeats else size + 1), size + 1))
+    second = hvd.wrap_loader(DataLoader(range(size), size))
+    with warnings_of_all_ranks(hvd) as messages:
+        if place == "zipped":
+            _ = [first.gather(rows) for rows, _ in zip(first, second, strict=True)]
+        else:
+            for _ in list(first) if place == "after the epoch" else first:
+                _ = [first.gather(rows) for rows in second]
+    assert len(messages) == (has_repeats and place != "zipped")
+    assert all("the loader that has yielded the batch" in message for message in messages)
+
+
+@pytest.mark.ranks(2)
+def test_training_after_a_break_with_a_repeated_sample_causes_a_warning(hvd):
+    def with_other_data(loader):
+        return itertools.chain(itertools.islice(loader, 2), [None])
+
+    assert len(warnings_of_use(hvd, with_other_data, USES["step"], [hvd.size(), 1])) == 1
 
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("trains", [True, False], ids=["training", "validation"])
-def test_results_of_the_last_batch_after_the_loop_cause_no_warning(hvd, trains):
-    trainer = Trainer(hvd)
-    loader = hvd.wrap_loader(DataLoader(range(hvd.size() + 1), hvd.size()), trainer.optimizer)
-    with warnings_of_all_ranks(hvd) as messages:
-        for batch in loader:
-            loss, _ = batch.float().mean(), trains and trainer.step()
-        assert loader.mean(loss) == hvd.size()
-        assert loader.sum(len(batch)) == len(loader.gather(batch)) == 1
-    assert not messages
+@pytest.mark.parametrize("call", ["mean", "sum", "gather"])
+def test_call_after_the_loop_causes_a_warning_if_it_may_lose_a_total(hvd, trains, call):
+    trainer, size = Trainer(hvd), hvd.size()
+    for last in 1, size + 1:
+        loader = DataLoader(range(2 * size + last), 2 * size)
+        loader = hvd.wrap_loader(loader, trainer.optimizer)
+        with warnings_of_all_ranks(hvd) as messages:
+            batches = [batch for batch in loader if not (trains and trainer.step())]
+            USES[call](loader, trainer, batches[-1])
+        assert len(messages) == (last == 1 and call != "mean")
+        assert all("Call it inside the loop for each batch" in message for message in messages)
 
 
 @pytest.mark.ranks(2)
@@ -851,6 +961,16 @@ def test_steps_that_draw_the_same_numbers_cause_one_warning(hvd, draw, call, unu
         for batch in itertools.chain(loader, loader):
             draw(len(batch))
     assert len(messages) == 1 and messages[0].endswith(f"add {call}(1 + hvd.rank())")
+
+
+@pytest.mark.ranks(2)
+def test_warning_about_the_same_numbers_exempts_a_choice_among_gathered_rows(hvd):
+    seed_all()
+    loader = hvd.wrap_loader(DataLoader(SAMPLES, 8))
+    with warnings_of_all_ranks(hvd) as messages:
+        for batch in loader:
+            numpy.random.choice(loader.gather(batch, with_grad=True))
+    assert len(messages) == 1 and "same random choices among the results of loader" in messages[0]
 
 
 @pytest.mark.ranks(2)

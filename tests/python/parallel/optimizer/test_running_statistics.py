@@ -482,3 +482,13 @@ def test_steady_step_runs_no_python_per_layer(hvd):
         return lines
 
     assert count_lines(1) == count_lines(8) > 0
+
+
+def test_statistics_are_averaged_if_a_layer_refers_to_its_parent(hvd):
+    model = make_model()
+    model[1].parent = model
+    optimizer = wrap(hvd, model)
+    loss_of(model, hvd.rank()).backward()
+    local = hvd.allgather_object(buffers_of(model))
+    optimizer.step()
+    assert_close(buffers_of(model), mean_of(local, [1] * hvd.size()))

@@ -60,21 +60,19 @@ def train_gpt(is_distributed, last_epoch, checkpoint=None, backend=None):
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
-def train_on_stream(recipe):
-    """Returns the weights after the manual's recipe, and those of one process."""
+def train_on_stream():
+    """Returns the weights of a divided model, and those of one process."""
     torch.manual_seed(0)
     dataset = torch.utils.data.TensorDataset(torch.randn(66, 4).double(), torch.arange(66) % 3)
-    names = {"hvd": hvd, "whole_batches": torch.utils.data.DataLoader(Stream(dataset), 64)}
     model = nn.Linear(4, 3).double()
     original = copy.deepcopy(model)
-    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
-    loss_of = nn.functional.cross_entropy
-    exec(recipe, names | {"model": model, "optimizer": optimizer, "loss_of": loss_of})
-    reference = torch.optim.SGD(original.parameters(), lr=0.1)
-    for inputs, labels in torch.utils.data.DataLoader(Stream(dataset), 64):
-        reference.zero_grad()
-        loss_of(original(inputs), labels).backward()
-        reference.step()
+    wrapped = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+    plain = torch.optim.SGD(original.parameters(), lr=0.1)
+    for call, optimizer in (hvd.data_parallel(model), wrapped), (original, plain):
+        for inputs, labels in torch.utils.data.DataLoader(Stream(dataset), 64):
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(call(inputs), labels).backward()
+            optimizer.step()
     return model.weight.flatten().tolist(), original.weight.flatten().tolist()
 
 

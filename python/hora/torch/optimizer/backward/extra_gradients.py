@@ -13,6 +13,7 @@ from torch.utils.hooks import RemovableHandle
 from hora.errors import MismatchError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.tensors import has_aliases
+from hora.torch.optimizer.reducer import carried_gradients
 from hora.torch.optimizer.reducer.memory_shortage import placeholder
 from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -70,19 +71,26 @@ class ExtraGradients:
             if parameter.grad is not None:
                 parameter.grad.data.add_(mean)  # a new version would look like the script's change
         others = self.without_optimizer()
+        is_carried = carried_gradients.carries_any(others)
+        if is_carried:  # another optimizer may have averaged some of them
+            others = {key: others[key] for key in filter(carried_gradients.is_carried, others)}
+        carried_gradients.release(others)
         for parameter, mean in average_gradients(
-            self.other_parameters, others, reducer, process_set, "other"
+            self.other_parameters, others, reducer, process_set, "other", is_carried=is_carried
         ):
             parameter.grad = mean
 
     def without_optimizer(self) -> dict[torch.Tensor, torch.Tensor]:
         """Returns the gradients of the parameters that no distributed optimizer holds."""
+        return {each: each.grad for each in self.unheld_parameters() if each.grad is not None}
+
+    def unheld_parameters(self) -> list[torch.Tensor]:
+        """Returns the trainable parameters that no distributed optimizer holds."""
         # Every pass runs this, so it skips the frozen and the hooked ones without Python code.
         trainable = list(filter(attrgetter("requires_grad"), self.other_parameters.values()))
         unhooked = set(map(id, trainable))
         unhooked -= GradientReducer.hooked_parameters() if trainable else set()
-        others = compress(trainable, map(unhooked.__contains__, map(id, trainable)))
-        return {each: each.grad for each in others if each.grad is not None}
+        return list(compress(trainable, map(unhooked.__contains__, map(id, trainable))))
 
     def _before_accumulation(
         self, reducer: GradientReducer, index: int, parameter: torch.Tensor, _: torch.Tensor
@@ -101,6 +109,7 @@ def average_gradients(
     kind: str,
     *,
     weight: float | None = None,
+    is_carried: bool = False,
 ) -> list[tuple[torch.Tensor, torch.Tensor]]:
     """Returns each parameter for which any rank has a gradient, with the average. Collective."""
     if not parameters:
@@ -120,7 +129,7 @@ def average_gradients(
         operands = {name: placeholder() for name in used}
     named = ((f"{prefix}.{name}", operand) for name, operand in operands.items())
     try:
-        reducer.start_combining(named, weight, exact=True)()
+        reducer.start_combining(named, weight, exact=True, is_carried=is_carried)()
     except MismatchError:
         reducer.shortage.raise_if_on_any_rank(reducer.prefix, has_mismatch=True)
         raise

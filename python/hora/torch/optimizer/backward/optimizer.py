@@ -83,8 +83,7 @@ class BackwardReducingOptimizer(DistributedOptimizer):
             self._reducer.feedback.load_state_dict(residuals)
         if strategy_state and type(strategy) is type(self._strategy):
             self._strategy.load_state_dict(strategy_state)
-        if passes.reducer.weight is not None:
-            self.set_weight(passes.reducer.weight)
+        self._apply_weight()
 
     # --- the script's calls ----------------------------------------------------------------------
 
@@ -143,6 +142,9 @@ class BackwardReducingOptimizer(DistributedOptimizer):
         super().set_weight(weight)
         if self._reducer.weight != before:
             self._passes.after_new_weight()
+
+    def _averaged_parameters(self) -> list[torch.Tensor]:
+        return super()._averaged_parameters() + self._passes.extra.unheld_parameters()
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Changes ``backward_passes_per_step`` from the next backward pass on."""

@@ -31,6 +31,7 @@ from hora.torch.optimizer.backward import rounds
 from hora.torch.optimizer.backward.empty_passes import EmptyPasses, is_constant
 from hora.torch.optimizer.backward.extra_gradients import ExtraGradients
 from hora.torch.optimizer.backward.running_statistics import RunningStatistics
+from hora.torch.optimizer.backward.weak_model import WeakModel
 from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.votes import Place, Vote
@@ -104,6 +105,7 @@ class BackwardPasses:
     def __init__(self) -> None:
         self.extra = ExtraGradients()
         self.statistics = RunningStatistics([])
+        self.model: WeakModel | None = None  # that of wrap_optimizer
         self.empty = EmptyPasses()
         self.per_step = 1
         self.count = 0
@@ -183,10 +185,13 @@ class BackwardPasses:
 
     def after_empty_pass(self, has_constant_loss: bool) -> None:
         """Records a pass that has reached no optimizer of the process set."""
-        if self.is_local or not self.synchronizer.is_member or self.reducer.is_suspended:
+        if not self.synchronizer.is_member or self.reducer.is_suspended:
             return
-        self.empty.add(self.reducer.weight)
-        self.empty.follows_constant |= has_constant_loss
+        if not self.is_local:
+            self.empty.add(self.reducer.weight)
+            self.empty.follows_constant |= has_constant_loss
+        elif has_constant_loss and self.count:  # all ranks must rescale the earlier average
+            self.reducer.mark_local()
         if has_constant_loss:
             activity.record(self.reducer, is_step=False)
 
@@ -267,9 +272,14 @@ class BackwardPasses:
             self._freed = outer
 
 
-def _of_thread(thread: int) -> list[BackwardPasses]:
+def all_passes() -> list[BackwardPasses]:
+    """Returns the passes of all optimizers of this process."""
     alive = (each() for each in _threads.keyrefs())  # a copy, because another thread may add one
-    return [each for each in alive if each is not None and _threads.get(each) == thread]
+    return [each for each in alive if each is not None]
+
+
+def _of_thread(thread: int) -> list[BackwardPasses]:
+    return [each for each in all_passes() if _threads.get(each) == thread]
 
 
 def _begin_nested(candidates: list[_Call]) -> None:

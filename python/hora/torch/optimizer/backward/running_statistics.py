@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain, compress, repeat
@@ -80,7 +80,7 @@ class RunningStatistics:
             if not (root and new_ids.isdisjoint(map(id, part.parameters()))):
                 for path in [x for x in self._layers if not root or f"{x}.".startswith(f"{root}.")]:
                     del self._references[path], self._layers[path]
-            for path, module in part.named_modules(prefix=root, remove_duplicate=False):
+            for path, module in _named_modules(part, root):
                 if (buffers := _buffers_of(module)) is not None:
                     self._layers[path] = buffers
                     release = partial(_release, self._layers, path, sys.is_finalizing)
@@ -231,6 +231,17 @@ def _store(started: list[_Started]) -> None:
         raise MismatchError(message, reason=error.reason, ranks=error.ranks) from None
     for _, store in started:
         store()
+
+
+def _named_modules(
+    module: nn.Module, path: str, ancestors: tuple[int, ...] = ()
+) -> Iterator[tuple[str, nn.Module]]:
+    """Yields a shared module under each of its paths, but follows no reference to an ancestor."""
+    yield path, module
+    ancestors += (id(module),)
+    for name, child in module._modules.items():
+        if child is not None and id(child) not in ancestors:
+            yield from _named_modules(child, f"{path}.{name}" if path else name, ancestors)
 
 
 def _buffers_of(module: nn.Module) -> Buffers | None:

@@ -15,6 +15,7 @@ from hora._core import Overlap
 from hora.codecs import Codec
 from hora.errors import HoraError, NotInitializedError, PeerFailedError, ShutDownError, UsageError
 from hora.torch.operations import race_check
+from hora.torch.optimizer.reducer import carried_gradients
 from hora.torch.optimizer.reducer.access_watch import AccessWatch
 from hora.torch.optimizer.reducer.bucket_agreement import BucketAgreement
 from hora.torch.optimizer.reducer.buckets import DEFAULT_BUCKET_CAP_MB
@@ -192,10 +193,22 @@ class GradientReducer:
         return [state.parameter for each in TrackedParameters.instances for state in each.states]
 
     @staticmethod
-    def hooked_parameters() -> set[int]:
-        """Returns the ``id`` of each parameter of the reducers that are not suspended."""
-        active = (each.parameters for each in TrackedParameters.instances if not each.is_suspended)
+    def hooked_parameters(set_id: int | None = None) -> set[int]:
+        """Returns the ``id`` of each parameter of the reducers that are not suspended.
+
+        With ``set_id``, only the reducers of that process set count.
+        """
+        active = (
+            each.parameters
+            for each in TrackedParameters.instances
+            if not each.is_suspended and set_id in (None, each.set_id)
+        )
         return set(map(id, chain.from_iterable(active)))
+
+    @property
+    def set_id(self) -> int:
+        """The process set over which the gradients are reduced."""
+        return self._tracked.set_id
 
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Returns the parameters that require grad, each with the name of its operation."""
@@ -273,6 +286,7 @@ class GradientReducer:
         self._reductions.discard_copies()  # a successor may reuse their names
         self.feedback.store.separate(self.names)
         self._tracked.close()
+        carried_gradients.release(self._tracked.parameters)
         if self._step_guard is not None:
             self._step_guard.close()
 
@@ -330,6 +344,20 @@ class GradientReducer:
         self.weight = weight
 
     @property
+    def multiplier(self) -> float | None:
+        """The factor of ``.grad``: ``weight``, or 1 on a rank that carries earlier gradients."""
+        return self._reductions.multiplier
+
+    def before_rescaling(self) -> None:
+        """Lets the caller multiply each local gradient in place."""
+        self._reject_change_in_flight("set_weight()")
+        self._reads.stop()
+        self._reductions.abandon()
+        self._tracked.separate_gradients()
+        if self.weight == 0:  # the zeros will not mean that the script has discarded a result
+            self._results.forget()
+
+    @property
     def codec(self) -> Codec | None:
         """The codec of all gradients; None if there is none or it depends on the parameter."""
         return self._encoding.codec
@@ -367,11 +395,13 @@ class GradientReducer:
         """Returns a context in which backward passes accumulate gradients and submit nothing."""
         settings = self._tracked.settings
         before, settings.counts_passes = settings.counts_passes, False
+        was_in_no_sync, self._tracked.is_in_no_sync = self._tracked.is_in_no_sync, True
         self._tracked.configure()
         try:
             yield
         finally:
             settings.counts_passes = before
+            self._tracked.is_in_no_sync = was_in_no_sync
             self._tracked.configure()
 
     # --- the phase -------------------------------------------------------------------------------
@@ -447,6 +477,7 @@ class GradientReducer:
     def after_zero_grad(self) -> None:
         """Records that the optimizer has cleared the gradients."""
         self.feedback.after_discard()
+        carried_gradients.release(self._tracked.parameters)
         self._results.on_zero_grad()
         self._step.advance(Event.ZERO_GRAD)
         self._warnings.forget_result()
@@ -660,6 +691,11 @@ class GradientReducer:
         """Starts the remaining reductions, and delivers all results."""
         self.assign_names()
         self._tracked.allocate_views()
+        if self._tracked.is_shared and self.weight != self.multiplier:
+            for state in self._tracked.states:  # another optimizer may have reduced the gradient
+                gradient = state.parameter.grad
+                if gradient is not None and not carried_gradients.is_carried(state.parameter):
+                    gradient.detach().zero_()
         try:
             try:
                 if self._custom is not None:
@@ -692,6 +728,7 @@ class GradientReducer:
         """Follows the delivery of all results, so nothing is in flight or needs to be abandoned."""
         self._step.advance(Event.REDUCTION)
         self._set_step_guard(False)
+        carried_gradients.release(self._tracked.parameters)
         self._track_new_results()
         self._reductions.forget_factor()
         self._reductions.reset()
@@ -714,6 +751,7 @@ class GradientReducer:
         """
         self._reads.stop()
         self._abandon_passes(waits=True)
+        carried_gradients.release(self._tracked.parameters)
         self._results.forget()
         self._step.advance(Event.DISCARD)
 
@@ -852,10 +890,15 @@ class GradientReducer:
         tensors: Iterable[tuple[str, torch.Tensor]],
         weight: float | None = None,
         exact: bool = False,
+        *,
+        is_carried: bool = False,
     ) -> Callable[[], None]:
-        """Starts ``combine`` and returns a function that waits. ``exact`` disables compression."""
+        """Starts ``combine`` and returns a function that waits.
+
+        ``exact`` disables compression. With ``is_carried``, the tensors count despite the weight 0.
+        """
         self.assign_names()
-        return self._reductions.start_tensors(tensors, weight, exact)
+        return self._reductions.start_tensors(tensors, weight, exact, is_carried)
 
     def completes(self, group: GradientGroup) -> bool:
         """Counts one more ready gradient and returns whether the group is complete."""

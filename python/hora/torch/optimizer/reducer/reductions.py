@@ -103,6 +103,11 @@ class Reductions:
         self._agreed = _REGULAR  # what the ranks have found out about single parameters
         self._is_abandoned = False  # all that the hooks have started is stale
 
+    @property
+    def multiplier(self) -> float | None:
+        """The factor of this rank's gradients in the weighted sum. It is usually ``weight``."""
+        return self._factor.multiplier(self.weight)
+
     # --- start -----------------------------------------------------------------------------------
 
     def start_weights(self) -> None:
@@ -169,7 +174,7 @@ class Reductions:
             self._step_factor()  # another rank's hook may have started the exchange of the weights
         is_regular = self._agreed is _REGULAR
         # A gradient that only ranks with the weight 0 have is unused, and the others omit it.
-        sends_all = not omitted and (is_regular or self.weight != 0)
+        sends_all = not omitted and (is_regular or self.multiplier != 0)
         if sends_all and self._sender.send_remaining() and is_regular:
             return
         self._step_factor()  # rescales the residuals, even without a weight
@@ -206,16 +211,21 @@ class Reductions:
         return dense
 
     def start_tensors(
-        self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None, exact: bool
+        self,
+        tensors: Iterable[tuple[str, torch.Tensor]],
+        weight: float | None,
+        exact: bool,
+        is_carried: bool,
     ) -> Callable[[], None]:
         """Starts to reduce other tensors like gradients, and returns a function that waits."""
         parameters = self._parameters
         weight = self.weight if weight is None else weight
-        factor, divides = self._factor.factor_of_tensors(parameters.prefix, weight)
+        multiplier = 1.0 if is_carried else weight
+        factor, weight = self._factor.factor_of_tensors(parameters.prefix, weight, multiplier)
         if exact:
             plain = GradientEncoding(self._encoding.op_options)
-            return start_each(tensors, lambda _: plain, factor, divides=divides)
-        return start_each(tensors, self._encoding_by_key(), factor, divides=divides)
+            return start_each(tensors, lambda _: plain, factor, weight=weight)
+        return start_each(tensors, self._encoding_by_key(), factor, weight=weight)
 
     # --- check -----------------------------------------------------------------------------------
 

@@ -87,6 +87,7 @@ class TrackedParameters:
         self.without_view: list[ParameterState] = []
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
         self.is_suspended = False  # the hooks have been removed in favor of another reducer
+        self.is_in_no_sync = False  # only for an optimizer that does not count whole passes
         self._sharing: weakref.WeakSet[TrackedParameters] = weakref.WeakSet()  # see claim
         self.records = _core.GradientRecords()
         self.sender = make_sender(self.records, encoding.op_options)
@@ -104,6 +105,11 @@ class TrackedParameters:
         self.configure()
         weakref.finalize(self, _remove_hooks, self.hooks).atexit = False
         self.instances.add(self)
+
+    @property
+    def set_id(self) -> int:
+        """The process set over which the gradients are reduced."""
+        return self._encoding.op_options.process_set
 
     @property
     def are_direct(self) -> bool:

@@ -110,7 +110,9 @@ class Voter:
         """Returns the combined vote on each parameter. Collective."""
         order = self._order()
         results = self._results.find()
-        is_ignored = self._parameters.contract.leaves_unused_none and self._reductions.weight == 0
+        is_ignored = (
+            self._parameters.contract.leaves_unused_none and self._reductions.multiplier == 0
+        )
         own = ParameterVote(
             with_gradient=frozenset(() if is_ignored else self._parameters.records.present()),
             sent=self._reductions.sent(),

@@ -25,6 +25,7 @@ from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
 from hora.torch.operations.tensor_lists import divide_all, multiply_all
+from hora.torch.optimizer.reducer.carried_gradients import carries_any
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore, pack_all
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
 from hora.torch.optimizer.reducer.parameter_state import gradient_dtypes
@@ -86,11 +87,11 @@ def start_each(
     encoding_of: Callable[[str], GradientEncoding],
     factor: float | None,
     *,
-    divides: bool = False,
+    weight: float | None = None,
 ) -> Callable[[], None]:
     """Starts in-place reductions of named tensors. Call the result once to wait for all.
 
-    With ``divides``, the factor is this rank's weight, and the results are divided by the mean.
+    With a ``weight``, the results are divided by the mean of the ranks' weights.
     """
     in_flight: list[Started] = []
     encodings: list[GradientEncoding] = []
@@ -112,8 +113,8 @@ def start_each(
         for name, tensor in tensors:
             encodings.append(encoding_of(name))
             operands.append(tensor.detach())
-            if divides and factor is not None and mean is None:
-                mean = MeanWeight(f"{name}.", factor, encodings[0].op_options)
+            if weight is not None and mean is None:
+                mean = MeanWeight(f"{name}.", weight, encodings[0].op_options)
             in_flight.append(start_group(name, operands[-1:], encodings[-1:], factor))
     except BaseException:  # the engine writes to the tensors until their operations complete
         wait_all(handle for handle, _ in in_flight)
@@ -172,19 +173,26 @@ class WeightFactor:
         self._divides = False  # the step's factor is the weight itself
         self._mean: MeanWeight | None = None  # the exchange of this step
 
-    def factor_of_tensors(self, prefix: str, weight: float | None) -> tuple[float | None, bool]:
-        """Returns the ``factor`` and ``divides`` of ``start_each``. May wait for peers."""
+    def multiplier(self, weight: float | None) -> float | None:
+        """Returns the weight, or 1 if the rank carries gradients despite the weight 0."""
+        return 1.0 if weight == 0 and carries_any(self._parameters.parameters) else weight
+
+    def factor_of_tensors(
+        self, prefix: str, weight: float | None, multiplier: float | None
+    ) -> tuple[float | None, float | None]:
+        """Returns the ``factor`` and ``weight`` of ``start_each``. May wait for peers."""
         if not self._needs_normalization():
-            return weight, True
+            return multiplier, weight
         mean = None if weight is None else MeanWeight(prefix, weight, self._op_options)
-        return self._normalize(weight, mean), False
+        return self._normalize(multiplier, mean), None
 
     def step_factor(self, prefix: str, weight: float | None) -> float | None:
         """Returns the multiplier until ``end_step``, or None if unweighted. May wait for peers."""
         if not self._step_factor:
             self._start_exchange(prefix, weight)
             self._divides = not self._needs_normalization()
-            self._step_factor = [weight if self._divides else self._normalize(weight, self._mean)]
+            factor = self.multiplier(weight)
+            self._step_factor = [factor if self._divides else self._normalize(factor, self._mean)]
             self._parameters.sender.set_factor(self._step_factor[0])
         return self._step_factor[0]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import numpy
@@ -10,11 +11,13 @@ import torch
 from torch.compiler import is_dynamo_compiling
 
 from hora.errors import MismatchError, UsageError
-from hora.torch.loader.gradients import Count, attach_gradient, ignore_if_empty
-from hora.torch.loader.results import BatchResults
 from hora.torch.operations.allreduces import Sum, allreduce_, allreduce_async_
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.operations.devices import receiving_gpu
+from hora.torch.operations.submission import start_group_in_place
+from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.parts.empty_means import Count, ignore_if_empty
+from hora.torch.parts.results import BatchResults
 from hora.torch_patches.dynamo import never_compile
 
 # An integer is sent as two digits of this many bits, whose sums are exact in float64.
@@ -24,11 +27,11 @@ _NUMPY = numpy.ndarray, numpy.generic
 
 
 def reduce(batch: BatchResults, value: Any, count: Any = None) -> Any:
-    """Returns the result of ``batch.call``, which is "sum" or "mean". Collective."""
-    is_plain = isinstance(value, torch.Tensor) and count is None and batch.check_weights is None
+    """Returns the result of ``batch.call``, a sum or a mean. Collective."""
+    is_plain = isinstance(value, torch.Tensor) and count is None and batch.attach is None
     if is_plain and is_dynamo_compiling():  # a graph has the same types in every step
         weight = _weight(batch, None)
-        return _reduce_tensor(batch, value.detach(), weight, False, torch.get_default_dtype())[0]
+        return _reduce_tensor(batch, value.detach(), weight, torch.get_default_dtype())[0]
     return _reduce(batch, value, count)
 
 
@@ -38,7 +41,7 @@ def _reduce(batch: BatchResults, value: Any, count: Any) -> Any:
     number = _as_tensor_or_int(batch.call, value)
     is_tensor = isinstance(value, torch.Tensor)
     float_dtype = torch.get_default_dtype() if is_tensor else torch.float64
-    has_grad = batch.check_weights is not None and needs_grad(value)
+    has_grad = batch.attach is not None and needs_grad(value)
     try:
         if _is_single(number):
             result, terms, any_has_grad = _reduce_single(
@@ -46,16 +49,17 @@ def _reduce(batch: BatchResults, value: Any, count: Any) -> Any:
             )
         else:
             assert isinstance(number, torch.Tensor)
-            result, terms = _reduce_tensor(batch, number, weight, count is not None, float_dtype)
-            any_has_grad = has_grad
+            result, terms, any_has_grad = _reduce_tensor(
+                batch, number, weight, float_dtype, has_count=count is not None, has_grad=has_grad
+            )
     except MismatchError as error:
         raise _explained(error, batch, number, count) from None
     if has_grad:
         return _with_gradient(batch, result, value, weight, terms)
-    if batch.check_weights is not None and not isinstance(value, numpy.ndarray):
+    if batch.attach is not None and not isinstance(value, numpy.ndarray):
         # Another rank may have a loss where this one has the number 0.
         tensor = torch.tensor(result, device="cpu") if isinstance(result, int) else result
-        return tensor.requires_grad_(any_has_grad).clone()  # a leaf forbids in-place changes
+        return batch.attach([tensor], [], list)[0] if any_has_grad else tensor
     if is_tensor or isinstance(result, int):
         return result
     if isinstance(value, _NUMPY):
@@ -63,23 +67,43 @@ def _reduce(batch: BatchResults, value: Any, count: Any) -> Any:
     return result.item()
 
 
+def combine_pieces(
+    batch: BatchResults, values: Sequence[Any], counts: Sequence[Any]
+) -> tuple[Any, Any]:
+    """Returns the ``value`` and ``count`` of a part for ``reduce``, given those of its pieces."""
+    if len(values) == 1:
+        return values[0], counts[0]
+    if not batch.is_mean:
+        return sum(values[1:], values[0] + 0), None  # the first term may be a boolean tensor
+    weights = [_weight(batch, each) for each in counts]
+    total: Any = sum(weights)
+    divisor = torch.where(total > 0, total, 1) if isinstance(total, torch.Tensor) else total or 1
+    terms = []
+    for value, weight in zip(map(torch.as_tensor, values), weights, strict=True):
+        ignore_if_empty(value, weight)
+        terms.append(_times(value.to(_at_least_float32(value.dtype)), weight / divisor))
+    mean = sum(terms[1:], terms[0])
+    floats = (x.dtype for x in values if isinstance(x, torch.Tensor) and x.is_floating_point())
+    return mean.to(next(floats, mean.dtype)), total
+
+
 def _weight(batch: BatchResults, count: Any) -> Count:
     """Returns the factor of this rank's value: 1 for a sum, and its number of terms for a mean."""
     if count is None:
-        return batch.size if batch.call == "mean" else min(batch.size, 1)
+        return batch.part.size if batch.is_mean else min(batch.part.size, 1)
     is_array = isinstance(count, (torch.Tensor, *_NUMPY))
     if not (math.prod(count.shape) == 1 if is_array else isinstance(count, (int, float))):
         found = f"has the shape {list(count.shape)}" if is_array else f"is a {type(count).__name__}"
         raise UsageError(
-            f"mean: count {found}. Pass the number of terms in this rank's mean as a single "
-            "number, such as (labels != -100).sum()"
+            f"{batch.call}: count {found}. Pass the number of terms in this rank's mean as a "
+            "single number"
         )
     if isinstance(count, torch.Tensor) and count.is_cuda:
-        return count.detach().reshape(()).double() if batch.size else 0
+        return count.detach().reshape(()).double() if batch.part.size else 0
     number = float(count.item() if is_array else count)
     if not 0 <= number < math.inf:
-        raise UsageError(f"mean: count is {number:g}. Pass a finite number of at least 0")
-    return number if batch.size else 0
+        raise UsageError(f"{batch.call}: count is {number:g}. Pass a finite number of at least 0")
+    return number if batch.part.size else 0
 
 
 def _as_tensor_or_int(call: str, value: Any) -> torch.Tensor | int:
@@ -92,7 +116,7 @@ def _as_tensor_or_int(call: str, value: Any) -> torch.Tensor | int:
     if not isinstance(value, int):
         raise UsageError(
             f"{call}: value is a {type(value).__name__}. Pass an int, a float, or a tensor or an "
-            f"array of numbers, with the {call} over this rank's samples"
+            f"array of numbers, with the result for this rank's samples"
         )
     if abs(value) >= _BASE**2:
         raise UsageError(f"{call}: the integer {value} exceeds 64 bits. Pass it as a float")
@@ -119,26 +143,42 @@ def _reduce_tensor(
     batch: BatchResults,
     tensor: torch.Tensor,
     weight: Count,
-    has_count: bool,
     float_dtype: torch.dtype,
-) -> tuple[torch.Tensor, Count]:
-    """Returns the result and the number of terms. A mean of integers has ``float_dtype``."""
+    *,
+    has_count: bool = False,
+    has_grad: bool = False,
+) -> tuple[torch.Tensor, Count, bool]:
+    """Returns the same as ``_reduce_single``. A mean of integers has ``float_dtype``."""
     if tensor.is_floating_point() or tensor.is_complex():
         dtype, sent = tensor.dtype, _at_least_float32(tensor.dtype)
     else:
-        dtype = float_dtype if batch.call == "mean" else torch.int64
+        dtype = float_dtype if batch.is_mean else torch.int64
         sent = torch.float64 if has_count else torch.int64
     sums = _times(tensor.to(sent), weight).contiguous()
-    terms: Count = batch.total
-    if has_count:  # as a further element, so that it needs no further round trip
-        own = _times(sums.new_ones(1), weight)
-        flat = _allreduce(batch, torch.cat([sums.flatten(), own]))
-        sums, terms = flat[:-1].view_as(sums), flat[-1].real
-    else:
+    terms: Count = batch.part.total
+    if is_dynamo_compiling():
         _allreduce(batch, sums)
-    if batch.call == "mean":
+    else:
+        counts = [_times(sums.new_ones(1), weight)] if has_count else []
+        has_grad = _sum_with_flag(batch, [sums, *counts], has_grad)
+        terms = counts[0][0].real if has_count else terms
+    if batch.is_mean:
         sums = sums.to(_at_least_float32(dtype)) / terms
-    return sums.to(dtype), terms
+    return sums.to(dtype), terms, has_grad
+
+
+def _sum_with_flag(batch: BatchResults, tensors: list[torch.Tensor], flag: bool) -> bool:
+    """Sums tensors of one dtype and device in place. Returns whether any rank has set the flag."""
+    options = Options(ALLREDUCE, reduce_op=Sum, process_set=batch.process_set)
+    flags = torch.tensor([flag], dtype=tensors[0].dtype, device="cpu")
+    is_cuda = tensors[0].is_cuda
+    on_gpu = start_group_in_place(batch.gpu_operation, tensors, options) if is_cuda else None
+    with batch.ending_on_mismatch(on_gpu):
+        on_host = [flags] if is_cuda else [flags, *tensors]
+        start_group_in_place(batch.operation, on_host, options, blocking=True).wait()
+    if on_gpu is not None:
+        on_gpu.wait()
+    return bool(flags)
 
 
 def _reduce_single(
@@ -157,11 +197,12 @@ def _reduce_single(
     is_float = isinstance(number, torch.Tensor) and number.is_floating_point()
     kinds = torch.tensor([is_float, has_grad, own.is_cuda], dtype=torch.float64, device="cpu")
     on_host = torch.cat([kinds, torch.zeros_like(own, device="cpu") if own.is_cuda else own])
-    name = f"{batch.operation}.on GPU"
+    name, handle = batch.gpu_operation, None
     if own.is_cuda:
         handle = allreduce_async_(own, name=name, op=Sum, process_set=batch.process_set)
-    any_is_float, any_has_grad, any_is_on_gpu = _allreduce(batch, on_host)[:3].tolist()
-    if own.is_cuda:
+    with batch.ending_on_mismatch(handle):
+        any_is_float, any_has_grad, any_is_on_gpu = _allreduce(batch, on_host)[:3].tolist()
+    if handle is not None:
         sums = handle.wait()
     elif any_is_on_gpu:
         own = own.to(receiving_gpu())
@@ -170,16 +211,16 @@ def _reduce_single(
         sums = on_host[3:]
 
     high, low, rest, terms = sums.unbind()
-    if batch.call == "sum" and not any_is_float:
+    if not batch.is_mean and not any_is_float:
         if isinstance(number, int):
             return int(high) * _BASE + int(low), terms, False
         result = high.long() * _BASE + low.long()
     else:
         dtype = number.dtype if isinstance(number, torch.Tensor) and is_float else float_dtype
         result = (high * _BASE + low + rest).to(_at_least_float32(dtype))
-        result = (result / terms.to(result.dtype) if batch.call == "mean" else result).to(dtype)
+        result = (result / terms.to(result.dtype) if batch.is_mean else result).to(dtype)
     shape = () if isinstance(number, int) else number.shape
-    return result.reshape(shape), terms, bool(any_has_grad)
+    return result.reshape(shape).detach(), terms, bool(any_has_grad)
 
 
 def _fields_of(number: torch.Tensor | int, weight: Count) -> torch.Tensor:
@@ -206,14 +247,14 @@ def _with_gradient(
     batch: BatchResults, result: torch.Tensor, value: torch.Tensor, weight: Count, terms: Count
 ) -> torch.Tensor:
     def select(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
-        if batch.call == "sum":
+        if not batch.is_mean:
             return gradients
         wide = gradients[0].to(_at_least_float32(gradients[0].dtype))
         return [_times(wide / terms, weight)]
 
-    if batch.size:
-        ignore_if_empty(value, weight)
-    return attach_gradient(batch, [result], [value], select)[0]
+    assert batch.attach is not None
+    ignore_if_empty(value, weight)  # a repeated sample may have no terms either
+    return batch.attach([result], [value], select)[0]
 
 
 def _explained(

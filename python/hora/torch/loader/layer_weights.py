@@ -1,0 +1,44 @@
+"""Finds the rank weight of the batch that a layer is processing."""
+
+from __future__ import annotations
+
+from itertools import chain
+
+import torch
+
+from hora.torch.loader.part_weights import optimizers_with_loader
+from hora.torch.loader.passes import running_passes
+from hora.torch.operations.autograd import graph_nodes
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+
+
+def loader_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float | None:
+    """Returns this rank's weight: None if the ranks count equally, and 0 for a repeated sample.
+
+    The weight is that of the optimizer which holds the layer's ``parameter``, or else the nearest
+    parameter before its ``input``. Without such an optimizer, and in an iteration under
+    ``no_grad``, it is that of the running iterations if they divide their batches alike.
+    """
+    passes = running_passes()
+    optimizers = optimizers_with_loader()
+    if not (any(each.division for each in passes) or any(each._share for each in optimizers)):
+        return None
+    evaluations = [] if torch.is_grad_enabled() else [x for x in passes if not x.has_gradients]
+    if not evaluations and (held := _nearest_held(parameter, input)) is not None:
+        for each in optimizers:
+            reducer = each._reducer
+            if each._share and not reducer.is_suspended and held in map(id, reducer.parameters):
+                is_replaced = each._script_weight is not None and each._share.size > 0
+                return None if is_replaced else each._share.size
+        return None
+    parts = [each.latest for each in evaluations or passes if each.latest is not None]
+    if len({each.division for each in parts}) != 1 or parts[0].is_equal:
+        return None
+    return parts[0].size
+
+
+def _nearest_held(parameter: torch.Tensor | None, input: torch.Tensor) -> int | None:
+    """Returns the ``id`` of the nearest parameter that a distributed optimizer holds."""
+    nodes = graph_nodes([] if input.grad_fn is None else [input.grad_fn])
+    candidates = chain([parameter], (getattr(each, "variable", None) for each in nodes))
+    return next(filter(GradientReducer.hooked_parameters().__contains__, map(id, candidates)), None)
