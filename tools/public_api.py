@@ -4,6 +4,7 @@
 The script reads the sources in python/, so it needs no build and no framework, and its result does
 not depend on the installed packages. The record has a section for each release, with the entries
 that the release has added. test_public_api.py compares all entries with the current sources.
+docs/development/testing.md states when an entry may be removed.
 
     release VERSION
     module MODULE

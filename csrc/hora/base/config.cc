@@ -114,7 +114,7 @@ Result<Config> Config::From(const Lookup& lookup) {
   reader.Read(env::kGpuDeterministic, config.device.is_deterministic);
   reader.Read(env::kNcclRegisterBuffers, config.device.registers_buffers);
   reader.Read(env::kNcclLibrary, config.device.nccl_library);
-  reader.Read(env::kNcclAlone, config.device.nccl_alone);
+  reader.Read(env::kNcclSingleRank, config.device.nccl_single_rank);
   reader.Read(env::kPinnedMemoryBytes, config.device.pinned_bytes);
   reader.Read(env::kLogLevel, config.log_level);
   if (!reader.status().ok()) return Fail(reader.status());

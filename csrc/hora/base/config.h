@@ -63,7 +63,7 @@ struct DeviceConfig {
   std::string backend = env::kGpuBackend.default_value;
   std::string nccl_library;  // empty: PyTorch's NCCL, or the system's
   std::size_t pinned_bytes = env::kPinnedMemoryBytes.default_value;  // cached for staging
-  bool nccl_alone = env::kNcclAlone.default_value != 0;  // call NCCL even with a single rank
+  bool nccl_single_rank = env::kNcclSingleRank.default_value != 0;   // call NCCL even for one rank
   bool is_deterministic = env::kGpuDeterministic.default_value != 0;
   bool registers_buffers = env::kNcclRegisterBuffers.default_value != 0;
 };

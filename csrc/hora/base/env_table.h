@@ -43,8 +43,8 @@ inline constexpr TextSpec kNcclLibrary{
     "HORA_NCCL_LIBRARY"};
 inline constexpr IntegerSpec kNcclRegisterBuffers{
     "HORA_NCCL_REGISTER_BUFFERS", 0, 0, 1, 1};
-inline constexpr IntegerSpec kNcclAlone{
-    "HORA_NCCL_ALONE", 0, 0, 1, 1};
+inline constexpr IntegerSpec kNcclSingleRank{
+    "HORA_NCCL_SINGLE_RANK", 0, 0, 1, 1};
 inline constexpr IntegerSpec kPinnedMemoryBytes{
     "HORA_PINNED_MEMORY_BYTES", 268435456, 0, 1099511627776, 1};
 inline constexpr IntegerSpec kFusionThresholdBytes{
@@ -95,7 +95,7 @@ inline constexpr const char* kAllNames[] = {
     kGpuDeterministic.name,
     kNcclLibrary.name,
     kNcclRegisterBuffers.name,
-    kNcclAlone.name,
+    kNcclSingleRank.name,
     kPinnedMemoryBytes.name,
     kFusionThresholdBytes.name,
     kThreads.name,

@@ -1,4 +1,7 @@
-"""Keeps the module paths of earlier releases importable, for old scripts and pickles."""
+"""Keeps module paths of earlier releases importable, for old scripts and pickles.
+
+Add an alias only for a documented path or for a class that users pickle.
+"""
 
 from __future__ import annotations
 
@@ -14,51 +17,10 @@ else:
     Loader = object  # Importing importlib.abc takes milliseconds.
 
 # Packages that no longer exist, but contain aliases.
-_REMOVED_PACKAGES = ("hora.frameworks.stages", "hora.launch.servers", "hora.starters")
+_REMOVED_PACKAGES = ("hora.frameworks.stages",)
 
 # Each current module with its old paths, which are relative to hora and separated by spaces.
 _OLD_PATHS = {
-    # The launcher.
-    "hora.launch.elastic.generations": "launch.elastic.rank_order",
-    "hora.launch.external_launcher": "launch.handover launch.mpi launch.slurm",
-    "hora.launch.options.horovod_variables": "horovod.variables",
-    "hora.launch.options.parser": "launch.spelling",
-    "hora.launch.output.pipes": "launch.output_pipes",
-    "hora.launch.output.streams": "launch.lines",
-    "hora.launch.output.terminal": "launch.terminal",
-    "hora.launch.parameter_servers.monitor": "launch.servers.keeper",
-    "hora.launch.parameter_servers.start": "launch.servers.beside",
-    "hora.launch.ranks.exit_status": "launch.fates launch.ranks.fates",
-    "hora.launch.ranks.local_ranks": "launch.local_ranks launch.peer_notice",
-    "hora.launch.ranks.shutdown_schedule": "launch.escalation launch.ranks.escalation",
-    "hora.launch.ranks.spares": "launch.ranks.affinity",
-    "hora.launch.ranks.worker_group": "launch.crew launch.ranks.crew launch.ranks.exit_report",
-    "hora.launch.remote.agent_protocol": "launch.messages launch.remote.messages",
-    "hora.launch.remote.multi_host_group": (
-        "launch.hosts_crew launch.remote.host_replacement launch.remote.hosts_crew"
-    ),
-    "hora.launch.single_host_group": "launch.one_host launch.ranks.one_host",
-    "hora.launch.supervisor.supervisor": "launch.guardian launch.ranks.guardian",
-    # Rank discovery and rendezvous.
-    "hora.membership.detect": "bootstrap membership.spare_preload",
-    "hora.membership.launchers.horarun": "launch.bootstrap_pipe membership.horarun starters.pipe",
-    "hora.membership.launchers.launcher": (
-        "membership.launchers.file_launcher membership.launchers.mpi membership.launchers.slurm "
-        "membership.mpi membership.slurm starters.mpi starters.slurm "
-        "membership.launchers.torchrun membership.torchrun starters.torchrun"
-    ),
-    "hora.membership.rendezvous.rendezvous": (
-        "membership.local_notices membership.meeting membership.notice_files "
-        "membership.problem_watch membership.rendezvous.error_watcher "
-        "membership.rendezvous.file_store membership.rendezvous.local_error_store "
-        "starters.file_board starters.meeting starters.problem_watch starters.siblings"
-    ),
-    "hora.membership.rendezvous.torch_store": (
-        "membership.notices membership.rendezvous.bootstrap_store starters.board"
-    ),
-    "hora.membership.secret_file": "launch.secret_file",
-    "hora.membership.store": "launch.store",
-    "hora.membership.topology": "launch.placement membership.place starters.place",
     # PyTorch.
     "hora.torch.algorithms.delta_codec": "torch.algorithms.links",
     "hora.torch.algorithms.neighbor_exchange": "torch.algorithms.neighbours",
@@ -67,10 +29,6 @@ _OLD_PATHS = {
     "hora.torch.algorithms.sharded.sharded_update": "torch.algorithms.shard_obstacles",
     "hora.torch.algorithms.synced_parameters": "torch.algorithms.shared_parameters",
     "hora.torch.batch_statistics_eager": "torch.uncompiled",
-    "hora.torch.compat.operations_0_1": (
-        "torch.autograd torch.handle torch.kinds torch.operations.release_0_1 torch.profiling "
-        "torch.submission torch.tensors"
-    ),
     "hora.torch.compat.optimizers_0_1": (
         "torch.adasum_optimizer torch.in_backward_optimizer torch.optimizer.by_strategy"
     ),
@@ -138,7 +96,6 @@ _OLD_PATHS = {
     "hora._internal.text_decoding": "saved_text",
     "hora.cli.bench.plot": "cli.bench_plot",
     "hora.compat.module_aliases": "moved",
-    "hora.compat.name_rings": "name_rings",
     "hora.config.env_vars": "cli.variables variables",
     "hora.config.horovod_env_vars": "horovod_settings",
     "hora.config.parsers": "settings",
@@ -152,7 +109,7 @@ _OLD_PATHS = {
     "hora.integrations.lightning_base": "integrations.launched_ranks",
     "hora.probes.cgroup": "cli.check.cgroup",
     "hora.ray_spark.cluster_task": "integrations.called_ranks",
-    "hora.core.worker_topology": "membership.processes place starters.ancestors",
+    "hora.core.worker_topology": "membership.processes place",
 }  # fmt: skip
 
 # Modules that kept their names, by their old and their current package.
@@ -161,11 +118,6 @@ _PACKAGE_MOVES = {
     ("hora", "hora.frameworks"): "basics gradients objects replica_check",
     ("hora", "hora.probes"): "gpu_probe gpus plugins",
     ("hora.frameworks.stages", "hora.elastic.stages"): "log plan replay signature",
-    ("hora.launch", "hora.launch.options"): (
-        "command config_file flags gpu_slices host_options hosts job_spec"
-    ),
-    ("hora.launch", "hora.launch.ranks"): "environment process_tree rank_process signals",
-    ("hora.launch", "hora.launch.remote"): "agent agent_host agent_link host_checks preflight ssh",
     ("hora.tensorflow", "hora.frameworks.tensorflow"): (
         "collectives completion errors execution gradients normalization ordering"
     ),

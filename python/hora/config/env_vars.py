@@ -85,19 +85,16 @@ class Variable(NamedTuple):
 def normalized_env(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the canonical value of each variable that is not canonical ("" if it is empty).
 
-    The value of a synonym moves to the name that the engine reads. Invalid values are left out;
-    ``first_invalid_variable`` reports them.
+    Invalid values are left out; ``first_invalid_variable`` reports them.
     """
     found: dict[str, str] = {}
-    for name in sorted(VARIABLES.keys() & environ.keys(), key=lambda name: name in _ENGINE_NAMES):
+    for name in sorted(VARIABLES.keys() & environ.keys()):
         value = environ[name].strip()
         try:
             value = VARIABLES[name].read(value) if value else ""
         except ValueError:
             continue
-        if value and name in _ENGINE_NAMES:
-            found |= {name: "", _ENGINE_NAMES[name]: value}
-        elif value != environ[name] or not value:
+        if value != environ[name] or not value:
             found[name] = value
     return found
 
@@ -310,8 +307,6 @@ REPLACE_GLOO = "HORA_REPLACE_GLOO"
 COMPRESS = "HORA_COMPRESS"
 # The classes of hora.codecs, in lowercase. horarun reads this list without loading the engine.
 CODEC_NAMES = ("bf16", "fp16", "int8", "int4", "onebit", "topk")
-# The engine reads these variables under their former names.
-_ENGINE_NAMES = {"HORA_NCCL_SINGLE_RANK": "HORA_NCCL_ALONE"}
 _MILLION = 1_000_000
 _BACKENDS = ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi")
 _LOG_LEVELS = ("trace", "debug", "info", "warning", "error", "off")
@@ -420,8 +415,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                          "the NCCL library to load", expanded_path)),
         _engine(_switch("HORA_NCCL_REGISTER_BUFFERS", "register the fusion buffer with NCCL, if "
                         "set on all ranks")),
-        _switch("HORA_NCCL_SINGLE_RANK", "call NCCL even with a single rank, to test it"),
-        _engine(_switch("HORA_NCCL_ALONE", "the former name of `HORA_NCCL_SINGLE_RANK`")),
+        _engine(_switch("HORA_NCCL_SINGLE_RANK", "call NCCL even with a single rank, to test it")),
         _engine(_bytes("HORA_PINNED_MEMORY_BYTES", 256 << 20,
                        "pinned memory that a rank caches for copies between host and GPU")),
     ),
@@ -487,6 +481,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "and `hora.spark`", str),
         Variable(cluster_task.FORMER_VARIABLE, "", "an address, and numbers of ranks",
                  f"the former name of `{cluster_task.VARIABLE}`", str),
+        Variable("HORA_SIZE_OPTIONS", "", "two names", "the arguments of `hora.ray` or "
+                 "`hora.spark` that messages name instead of `--min-np` and `--max-np`", str),
         Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", str),
     ),
 }  # fmt: skip

@@ -74,7 +74,7 @@ TEST_F(DeviceOutOfMemory, RecoversAfterEmptyingTheAllocatorCache) {
 TEST(DeviceSingleRank, CallsNcclOnlyIfConfigured) {
   for (const bool enabled : {false, true}) {
     DeviceJob job(1, 1, "nccl");
-    job.config().device.nccl_alone = enabled;
+    job.config().device.nccl_single_rank = enabled;
     const int before = FakeNccl().operations;
     job.Run([&](RankContext& self) {
       RankContext gpu = self.OnDevice();

@@ -198,7 +198,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
   std::unique_ptr<NcclBackend> nccl;
   if (opening.communicator != nullptr) {
     NcclBackendOptions options{
-        .call_for_single_rank = options_.config.nccl_alone,
+        .call_for_single_rank = options_.config.nccl_single_rank,
         .reclaim_memory = [device = device_] { device->EmptyAllocatorCache(); },
         .registers_buffers = opening.registers_buffers};
     nccl = std::make_unique<NcclBackend>(opened.runtime, opened.index,

@@ -1,1 +1,1 @@
-"""PyTorch functions and classes from release 0.1, loaded on demand."""
+"""PyTorch classes from release 0.1, loaded on demand."""

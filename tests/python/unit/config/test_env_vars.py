@@ -32,7 +32,7 @@ def test_table_lists_exactly_the_variables_that_are_read():
         for path in (ROOT / folder).rglob(pattern):
             if path != TABLE:
                 read |= set(re.findall(r'"(HORA_[A-Z_]+)"', path.read_text()))
-    assert read | {"HORA_NCCL_SINGLE_RANK"} == set(VARIABLES)  # normalize_env renames that one
+    assert read == set(VARIABLES)
 
 
 def test_hora_env_lists_every_variable(capsys):
@@ -125,8 +125,8 @@ def test_switch_flag_accepts_a_value(argv, expected):
 def test_values_are_normalized():
     environ = {
         "HORA_AUTOTUNE": "yes", "HORA_LOG_LEVEL": "INFO", "HORA_TREE_FAN_OUT": " 5 ",
-        "HORA_BACKEND": "", "HORA_CACHE_CAPACITY": "many", "OTHER": " yes ", "HORA_NCCL_ALONE": "0",
-        "HORA_TIMELINE": "~/trace.json",
+        "HORA_BACKEND": "", "HORA_CACHE_CAPACITY": "many", "OTHER": " yes ",
+        "HORA_NCCL_SINGLE_RANK": "0", "HORA_TIMELINE": "~/trace.json",
     }  # fmt: skip
     normalize_env(environ)
     assert environ == {
@@ -135,16 +135,9 @@ def test_values_are_normalized():
         "HORA_TREE_FAN_OUT": "5",
         "HORA_CACHE_CAPACITY": "many",
         "OTHER": " yes ",
-        "HORA_NCCL_ALONE": "0",
+        "HORA_NCCL_SINGLE_RANK": "0",
         "HORA_TIMELINE": str(Path.home() / "trace.json"),
     }
-
-
-@pytest.mark.parametrize("former", [{}, {"HORA_NCCL_ALONE": "no"}, {"HORA_NCCL_ALONE": ""}])
-def test_engine_receives_a_synonym_under_the_former_name(former):
-    environ = {"HORA_NCCL_SINGLE_RANK": "yes", **former}
-    normalize_env(environ)
-    assert environ == {"HORA_NCCL_ALONE": "1"}
 
 
 def test_launcher_warns_about_a_misspelled_variable(monkeypatch):

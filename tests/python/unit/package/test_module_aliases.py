@@ -21,13 +21,12 @@ def test_old_name_imports_the_current_module(old):
 
 
 def test_class_that_was_pickled_under_its_old_name_loads():
-    from hora.membership.topology import HostLayout
+    from hora.core.ops import ReduceOp
 
-    layout = HostLayout((2, 1))
-    data = pickle.dumps(layout, protocol=0)
-    old = data.replace(b"hora.membership.topology", b"hora.starters.place")
+    data = pickle.dumps(ReduceOp.SUM, protocol=0)
+    old = data.replace(b"hora.core.ops", b"hora.ops")
     assert old != data
-    assert pickle.loads(old) == layout
+    assert pickle.loads(old) is ReduceOp.SUM
 
 
 def test_torch_aliases_import_in_a_fresh_process():

@@ -1,4 +1,4 @@
-"""Everything that a release has offered, as listed in public_api.txt, still exists."""
+"""Everything that public_api.txt lists still exists."""
 
 import functools
 import importlib
