@@ -3,10 +3,10 @@
     horarun -np 2 python examples/00_demo.py
 
 The model predicts the next character of Python's built-in manual, so nothing is downloaded. It is
-trained with AdamW in one process, and on all ranks with PyTorch's DDP on Gloo, with hora, and with
-hora's ShardedUpdate, in which each rank updates only its share of the parameters. Every process
-uses one thread. The runs see the same batches and are interleaved, so that a change in the
-machine's load affects all of them.
+trained with AdamW in one process, and on all ranks with PyTorch's DDP on Gloo, with hora's
+data_parallel, and with hora's ShardedUpdate added, in which each rank updates only its share of the
+parameters. Every process uses one thread. The runs see the same batches and are interleaved, so
+that a change in the machine's load affects all of them.
 """
 
 import argparse
@@ -42,7 +42,7 @@ class Run:
     name: str
     model: nn.Module
     optimizer: torch.optim.Optimizer
-    batches: Iterator[torch.Tensor]  # this rank's part of each batch
+    batches: Iterator[torch.Tensor]
     ranks: int
     step_seconds: list[float] = field(default_factory=list)
 
@@ -57,6 +57,12 @@ class Run:
 
 def compute_loss(model: nn.Module, samples: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(model(samples[:, :-1]), samples[:, -1])
+
+
+@torch.no_grad()
+def compute_test_loss(run: Run, samples: torch.Tensor) -> torch.Tensor:
+    """Runs on one rank alone, so it calls the module inside data_parallel or DDP."""
+    return compute_loss(getattr(run.model, "module", run.model), samples)
 
 
 def load_samples() -> tuple[torch.Tensor, int]:
@@ -87,12 +93,13 @@ def make_runs(loader: DataLoader, alphabet_size: int) -> tuple[Run, ...]:
 
     def on_hora(name: str, module: nn.Module, algorithm: hvd.Strategy | None) -> Run:
         optimizer = hvd.wrap_optimizer(adamw(module), module, algorithm=algorithm)
-        return Run(name, module, optimizer, iter(hvd.wrap_loader(loader, optimizer)), hvd.size())
+        return Run(name, hvd.data_parallel(module), optimizer, iter(loader), hvd.size())
 
     ddp = DistributedDataParallel(on_gloo)
+    parts = (batch.chunk(hvd.size())[hvd.rank()] for batch in loader)
     return (
         Run("one process", single, adamw(single), iter(loader), ranks=1),
-        Run("DDP on Gloo", ddp, adamw(ddp), iter(hvd.wrap_loader(loader)), hvd.size()),
+        Run("DDP on Gloo", ddp, adamw(ddp), parts, hvd.size()),
         on_hora("hora", averaged, None),
         on_hora("hora, sharded", sharded, hvd.ShardedUpdate()),
     )
@@ -105,7 +112,7 @@ def report(runs: tuple[Run, ...], test_samples: torch.Tensor) -> bool:
     print(f"\n{'':13} {'ranks':>5} {'ms/step':>8} {'speedup':>8} {'test loss':>10}")
     for run in runs:
         seconds = statistics.median(run.step_seconds)
-        loss = compute_loss(run.model, test_samples)
+        loss = compute_test_loss(run, test_samples)
         speedup = baseline / seconds
         print(f"{run.name:13} {run.ranks:5} {1000 * seconds:8.1f} {speedup:7.2f}x {loss:10.4f}")
     weights = torch.stack([parameters_to_vector(run.model.parameters()) for run in runs])
@@ -146,8 +153,7 @@ def main() -> None:
             if hvd.rank() < run.ranks:
                 run.train(STEPS_PER_ROUND)
         if hvd.rank() == 0 and index % 4 == 0:
-            with torch.no_grad():
-                loss = compute_loss(runs[-1].model, test_samples)
+            loss = compute_test_loss(runs[-1], test_samples)
             print(f"step {index * STEPS_PER_ROUND:3}: test loss {loss:.3f}", flush=True)
     dist.destroy_process_group()
     if hvd.rank() == 0 and not report(runs, test_samples):

@@ -7,7 +7,7 @@ The default dataset (1797 images of 8 x 8 pixels) ships with scikit-learn, so no
 MNIST (70,000 images of 28 x 28 pixels) is by Yann LeCun, Corinna Cortes and Christopher Burges.
 Each host reads its four IDX files from --data-dir, and downloads the missing ones (12 MB).
 
-The ranks divide each batch of the script's loader, so the results differ from those of one process
+The ranks divide the rows of each call of the model, so the results differ from those of one process
 only by rounding errors, which grow in a long run. To verify this, rank 0 repeats the training alone
 and compares the two models. This model is too small to train much faster on a second rank.
 """
@@ -243,24 +243,21 @@ def is_correct(model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor) -> 
 def train_together(args: argparse.Namespace, data: Splits | None = None) -> TrainingResult:
     """Trains on all ranks, by default on scikit-learn's digits."""
     train_set, test_set = data or load_data()
-    # The model differs between the ranks until wrap_optimizer copies that of rank 0.
-    model = make_model(args.seed + hvd.rank(), pixels=train_set.tensors[0].shape[1])
+    model = make_model(args.seed, pixels=train_set.tensors[0].shape[1])
     optimizer = hvd.wrap_optimizer(make_optimizer(model, args), model)
-    loader = hvd.wrap_loader(make_loader(train_set, args), optimizer)
-    test_loader = hvd.wrap_loader(DataLoader(test_set, TEST_BATCH_SIZE))
+    model = hvd.data_parallel(model)
+    loader = make_loader(train_set, args)
+    test_loader = DataLoader(test_set, TEST_BATCH_SIZE)
 
     samples = len(loader) * args.batch_size
     with ProgressReporter(args.epochs, len(loader)) as report:
         seconds = 0.0
         for epoch in range(1, args.epochs + 1):
             start = time.perf_counter()
-            part_losses = report.track(train_epoch(model, optimizer, loader))
-            # mean() turns the loss of this rank's part into that of the whole batch.
-            loss = statistics.fmean(loader.mean(each) for each in part_losses)
+            loss = statistics.fmean(report.track(train_epoch(model, optimizer, loader)))
             elapsed = time.perf_counter() - start
             seconds += elapsed
-            # gather() returns the results of the whole batch, with each sample exactly once.
-            correct = [test_loader.gather(is_correct(model, *batch)) for batch in test_loader]
+            correct = [is_correct(model, *batch) for batch in test_loader]
             accuracy = float(torch.cat(correct).float().mean())
             report.epoch(epoch, loss, accuracy, samples / elapsed)
     return TrainingResult(model, loss, accuracy, samples * args.epochs / seconds)

@@ -1,4 +1,4 @@
-"""Oversamples rare classes with PyTorch's WeightedRandomSampler, which wrap_loader keeps.
+"""Oversamples rare classes with PyTorch's WeightedRandomSampler, as one process would.
 
     horarun -np 2 python examples/06_rare_classes.py
 
@@ -40,12 +40,11 @@ def train(loader: DataLoader, test_set: TensorDataset) -> float:
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
-    loader = hvd.wrap_loader(loader, optimizer)
+    model = hvd.data_parallel(model)
     for _ in range(EPOCHS):
         for inputs, targets in loader:
             optimizer.zero_grad()
-            scores, all_targets = loader.gather(model(inputs), targets, with_grad=True)
-            nn.functional.cross_entropy(scores, all_targets).backward()
+            nn.functional.cross_entropy(model(inputs), targets).backward()
             optimizer.step()
     pixels, labels = test_set.tensors
     return float((model(pixels).argmax(1) == labels).float().mean())

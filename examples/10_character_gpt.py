@@ -44,8 +44,11 @@ class GPT(nn.Module):
         return self.head(self.layers(inputs, causal_mask, is_causal=True))
 
 
+@hvd.data_parallel
 def compute_loss(model: nn.Module, sequences: torch.Tensor) -> torch.Tensor:
-    return nn.functional.cross_entropy(model(sequences[:, :-1]).transpose(1, 2), sequences[:, 1:])
+    """The outputs are large, so the ranks combine their losses instead of joining the outputs."""
+    scores = model(sequences[:, :-1]).transpose(1, 2)
+    return hvd.batch_mean(nn.functional.cross_entropy(scores, sequences[:, 1:]), len(sequences))
 
 
 def train(model: nn.Module, text: torch.Tensor) -> None:
@@ -54,12 +57,11 @@ def train(model: nn.Module, text: torch.Tensor) -> None:
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, LR, STEPS)
     sequences = text.unfold(0, CONTEXT + 1, 1)
     sampler = RandomSampler(sequences, replacement=True, num_samples=STEPS * BATCH_SIZE)
-    loader = hvd.wrap_loader(DataLoader(sequences, BATCH_SIZE, sampler=sampler), optimizer)
+    loader = DataLoader(sequences, BATCH_SIZE, sampler=sampler)
     total = 0.0
     for step, batch in enumerate(loader, 1):
         optimizer.zero_grad()
-        # The outputs are large, so the ranks combine their losses instead of gathering them.
-        loss = loader.mean(compute_loss(model, batch), with_grad=True)
+        loss = compute_loss(model, batch)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
@@ -74,11 +76,9 @@ def train(model: nn.Module, text: torch.Tensor) -> None:
 def evaluate(model: nn.Module, text: torch.Tensor) -> float:
     """Returns the mean loss of the text. Each rank evaluates its part."""
     model.eval()
-    loader = hvd.wrap_loader(DataLoader(text.unfold(0, CONTEXT + 1, CONTEXT), 256))
-    averages = hvd.MetricAverager("loss")
-    for batch in loader:
-        averages.update(loss=compute_loss(model, batch), count=loader.part_size)
-    return averages.compute()["loss"]
+    sequences = text.unfold(0, CONTEXT + 1, CONTEXT)
+    total = sum(compute_loss(model, batch).item() * len(batch) for batch in sequences.split(256))
+    return total / len(sequences)
 
 
 def bigram_loss(text: torch.Tensor, test_text: torch.Tensor, characters: int) -> float:

@@ -42,7 +42,7 @@ TABLE_LINE = re.compile(
 # Lower layers first. Folders within a layer may depend on each other, except for the stages.
 LAYERS = (
     {"base"},
-    {"tensor"},
+    {"tensor", "division"},
     {"kernels", "wire", "net", "shm", "observe", "cuda"},
     {"queue", "negotiation", "control", "fusion", "collectives"}
     | {"compression", "membership", "autotune"},

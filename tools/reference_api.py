@@ -51,6 +51,7 @@ PAGES = {
         ("Learning rate", "hora.torch", "scale_lr warmup"),
     )),
     "data": ("Data and training", (
+        ("Dividing a call", "hora.torch", "data_parallel Samples batch_mean batch_sum"),
         ("Dividing a loader", "hora.torch", "wrap_loader WrappedLoader"),
         ("Data loading", "hora.data",
          "DistributedDataLoader DistributedSampler BaseDataLoader AsyncDataLoaderMixin"),

@@ -6,6 +6,7 @@ include(Plugins)
 
 hora_library(base)
 hora_library(tensor      DEPENDS base)
+hora_library(division    DEPENDS base)
 
 hora_library(kernels     DEPENDS base tensor)
 hora_library(wire        DEPENDS base tensor)
@@ -41,7 +42,7 @@ hora_shared_library()
 # a separate object file, this user of std::filesystem stays out of _torch_ops.
 set_source_files_properties(base/cgroup.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 hora_torch_module(_torch_ops torch_ops DEPENDS base tensor)
-hora_python_module(_core bindings DEPENDS engine parameter_server torch_ops)
+hora_python_module(_core bindings DEPENDS engine division parameter_server torch_ops)
 
 set(HORA_PLUGINS ON CACHE STRING "Build the plugins whose libraries are installed: ON, CUDA (only that one), OFF")
 hora_plugins()
@@ -74,6 +75,9 @@ if(TARGET hora_kernels)
     target_compile_options(hora_kernels PRIVATE -O3 -ffp-contract=off)
   endif()
 endif()
+
+# All ranks must compute the same division, also on different processors.
+target_compile_options(hora_division PRIVATE -ffp-contract=off)
 
 # The latency of small operations is dominated by short calls within these and into Python and libc.
 foreach(target IN ITEMS hora_queue hora_negotiation hora_fusion hora_wire hora_control hora_engine _core)

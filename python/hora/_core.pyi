@@ -786,6 +786,31 @@ def metrics() -> dict[str, int]:
 def rank_report(is_complete: bool = False) -> str:
     """Returns this rank's report as JSON; see ``hora.diagnosis.report``. Releases the GIL."""
 
+def report_fixed_shares() -> None:
+    """States in the report that the script divides calls without ``shares="auto"``."""
+
+def thread_wait_seconds() -> float:
+    """Returns how long the calling thread and autograd's threads have waited for other ranks."""
+
+def set_wait_observer(observer: Callable[[bool], object] | None) -> None:
+    """Calls ``observer(True)`` before and ``observer(False)`` after each of those waits.
+
+    That includes each call that makes a CUDA stream wait for an operation. A wait that raises an
+    exception has no second call. The process has one observer.
+    """
+
+def divide_by_cost(
+    lengths: Sequence[int], shares: Sequence[float], pieces: int | None
+) -> tuple[list[int], list[tuple[int, int]]]:
+    """Returns the row indices by rank and piece, and each piece's rank and number of rows.
+
+    The ranks' costs are proportional to ``shares``. Each rank gets at most ``pieces`` pieces. The
+    first row of a piece is its longest. See csrc/hora/division/divide_by_cost.h.
+    """
+
+def piece_cost(rows: int, length: int) -> float:
+    """Returns the cost that ``divide_by_cost`` assumes for rows that are padded to ``length``."""
+
 def set_group_labels(group: int, name: str, desc: str) -> None:
     """Sets the ``group_name`` and ``group_desc`` that reports and messages show."""
 

@@ -173,10 +173,10 @@ def test_ddp_continues_with_fewer_ranks_and_admits_a_replacement(tmp_path, varia
 @pytest.mark.parametrize(
     ("variant", "message", "has_trained"),
     [
-        ("fsdp", r"sharded model \(FSDP2 or DTensor\) needs the 3 ranks .* --min-np 3", True)
+        ("fsdp", r"sharded model \(FSDP2 or DTensor\) needs the 3 ranks .* --min-np to 3", True)
         if TORCH >= (2, 13)
         else ("fsdp", r"cannot continue after an interrupted step\. Install PyTorch 2\.13", False),
-        ("subgroup", r"subgroup of ranks \[1, 2\] needs the 3 ranks .* --min-np 3", True),
+        ("subgroup", r"subgroup of ranks \[1, 2\] needs the 3 ranks .* --min-np to 3", True),
         ("gloo_subgroup", "cannot recover the process group on backend 'gloo'", False),
         ("stateful_hook", "hook powerSGD_hook, whose state has no state_dict", False),
         ("script_error", "RuntimeError: an error of the script", False),

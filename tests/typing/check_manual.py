@@ -1,6 +1,6 @@
-"""Checks the code blocks of the README and the training guide with mypy and pyright.
+"""Checks the code blocks of the README and the guides to training with mypy and pyright.
 
-Each block of the guide continues the README's script, so ``model``, ``optimizer`` and ``loader``
+Each block of a guide continues the README's script, so ``model``, ``optimizer`` and ``loader``
 have the types that its assignments give them. Pyright also checks consumer.py.
 """
 
@@ -19,17 +19,22 @@ sys.path.insert(0, str(HERE.parent / "python"))
 
 from support.package import manual  # noqa: E402
 
-# PyTorch's backward() has no annotations, and the manual omits type arguments. The first line
+# The manual and PyTorch's backward() have no annotations or type arguments. The first line
 # allows both, because an option of mypy would invalidate the cache of its other runs.
 IMPORTS = """\
-# mypy: allow-untyped-calls, allow-any-generics
+# mypy: allow-untyped-calls, allow-untyped-defs, allow-any-generics
 import copy, os, random, numpy, torch
 from torch.utils.data import DataLoader
 from manual_names import *
 """
+GUIDES = [
+    "docs/guides/training.md",
+    "docs/guides/dividing-a-model.md",
+    "docs/guides/balancing.md",
+    "docs/concepts/wrap-loader.md",
+]
 # Maps a substring of a block to the statement that the block assumes.
 ASSUMED = {
-    "DataLoader(val_set": "val_set = make_dataset()",
     "DataLoader(train_set": "train_set = make_dataset()",
     "file=log": "loss = loss_of(make_batches()[0])",
     "in batches[": "batches = make_batches()",
@@ -45,8 +50,8 @@ def blocks_of(page: str) -> list[manual.Block]:
 def write_scripts(folder: Path) -> None:
     """Writes one script per block. Its name has the page and the line of the block."""
     readme = blocks_of("README.md")
-    for block in [*readme, *blocks_of("docs/guides/training.md")]:
-        lines = [IMPORTS] if block in readme else [IMPORTS, readme[0].text]
+    for block in [*readme, *(each for page in GUIDES for each in blocks_of(page))]:
+        lines = [IMPORTS] if block == readme[0] else [IMPORTS, readme[0].text]
         lines += [statement for marker, statement in ASSUMED.items() if marker in block.text]
         name = f"{Path(block.page).stem}_line_{block.line}.py"
         (folder / name).write_text("\n".join([*lines, block.text, ""]))

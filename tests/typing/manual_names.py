@@ -1,11 +1,9 @@
-"""The names that the README and the training guide assume, with their types. Never run."""
+"""The names that the README and the guides to training assume, with their types. Never run."""
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
-from torch.utils.data import Dataset
+from torch.utils.data import TensorDataset
 
 Batch = list[torch.Tensor]
 
@@ -18,7 +16,7 @@ def download_dataset() -> None: ...
 def train_step(batch: Batch) -> None: ...
 
 
-def make_dataset() -> Dataset[Any]:
+def make_dataset() -> TensorDataset:
     raise NotImplementedError
 
 
@@ -31,6 +29,9 @@ def make_batches() -> list[Batch]:
 
 
 dataset = make_dataset()
-whole_batches = own_batches = make_batches()
-class_weights = torch.ones(3)
-path = "checkpoint.pt"
+own_batches = samples = make_batches()
+language_model = encoder = detector = Net()
+input_ids = attention_mask = sequences = torch.ones(3)
+tokens = {"labels": input_ids}
+images = [sequences]
+path = old_path = "checkpoint.pt"

@@ -11,6 +11,7 @@ void BindCgroup(pybind11::module_& module);
 void BindCodecs(pybind11::module_& module);
 void BindConstants(pybind11::module_& module);
 void BindDevice(pybind11::module_& module);
+void BindDivision(pybind11::module_& module);
 void BindGradients(pybind11::module_& module);
 void BindHandle(pybind11::module_& module);
 void BindEngine(pybind11::module_& module);

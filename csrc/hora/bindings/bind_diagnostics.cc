@@ -13,6 +13,7 @@
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/explanations.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/bindings/python/thread_waits.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 #include "hora/engine/rank_report.h"
 #include "hora/engine/stall_log.h"
@@ -90,6 +91,9 @@ void BindDiagnostics(py::module_& module) {
              py::call_guard<GilRelease>());
   module.def("set_group_labels", &SetGroupLabels, py::arg("group"), py::arg("name"),
              py::arg("desc"));
+  module.def("report_fixed_shares", &ReportFixedShares);
+  module.def("thread_wait_seconds", [] { return Seconds(ThreadWaitTime()); });
+  module.def("set_wait_observer", &SetWaitObserver, py::arg("observer"));
   module.def("processor", &Processor);
   module.def("pending", &Pending);
   module.def("tuning", &TuningValues);

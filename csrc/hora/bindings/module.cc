@@ -45,6 +45,7 @@ PYBIND11_MODULE(_core, module) {
   hora::bindings::BindMemory(module);
   hora::bindings::BindHostMemory(module);
   hora::bindings::BindCgroup(module);
+  hora::bindings::BindDivision(module);
   hora::bindings::BindP2p(module);
   hora::bindings::BindGradients(module);
   hora::bindings::BindParameterServer(module);

@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <deque>
 #include <map>
@@ -78,6 +79,7 @@ struct ReportedEngines {
     return *instance;
   }
 
+  std::atomic<bool> has_fixed_shares{false};
   Mutex mutex;  // held while an engine is read
   std::vector<Entry> entries HORA_GUARDED_BY(mutex);
   TimeTotals start HORA_GUARDED_BY(mutex);
@@ -388,6 +390,8 @@ void RecordTimeout(ProcessSet& set, const Handle* message) {
   engines.timeouts.push_back({&set, now, std::move(operations)});
 }
 
+void ReportFixedShares() { ReportedEngines::Instance().has_fixed_shares.store(true); }
+
 std::string ReportOfThisRank(bool is_complete) {
   ReportedEngines& engines = ReportedEngines::Instance();
   const MutexLock lock(engines.mutex);
@@ -408,11 +412,11 @@ std::string ReportOfThisRank(bool is_complete) {
   return fmt::format(
       R"({{"rank":{},"size":{},"host":{},"pid":{},{},"is_blocked":{},"total_wait_s":{:.6f},)"
       R"("total_transfer_s":{:.6f},"groups":{},"links":{},"rack":{},"main_thread":{},)"
-      R"("recent":{}}})",
+      R"("has_fixed_shares":{},"recent":{}}})",
       rank, size, JsonString(HostName()), getpid(), TimeKeys(start, end, writer.present_wait()),
       ProcessAccount::Instance().blocked.is_blocked(), InSeconds(end.waiting - start.waiting),
       InSeconds(end.transferring - start.transferring), JsonList(writer.groups()),
-      JsonList(writer.links()), rack, MainThreadOf(end.now),
+      JsonList(writer.links()), rack, MainThreadOf(end.now), engines.has_fixed_shares.load(),
       engines.entries.empty() ? "null" : RecentPastOf(calls, end, writer.present_wait()));
 }
 

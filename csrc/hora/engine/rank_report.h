@@ -19,6 +19,9 @@ void AddToReport(Engine& engine, bool is_group);
 // timeout. Replaces the set's earlier record. Thread-safe.
 void RecordTimeout(ProcessSet& set, const Handle* message = nullptr);
 
+// States in the report that the script divides calls without shares="auto". Thread-safe.
+void ReportFixedShares();
+
 // Returns a JSON object; hora/diagnosis/report.py describes its keys. Any thread may call this
 // function. It takes no lock that a thread holds while it waits for other ranks. Unless
 // `is_complete` is set, a group lists only the ranks for which this rank has waited longest.

@@ -20,7 +20,7 @@ import cloudpickle  # type: ignore[import-untyped]
 def dumps(value: object) -> bytes:
     """Pickles ``value``. ``pickle.loads`` can load the result wherever hora is installed."""
     target = io.BytesIO()
-    _Pickler(target).dump(value)
+    Pickler(target).dump(value)
     return target.getvalue()
 
 
@@ -42,7 +42,9 @@ def _restored(
     return make(*arguments).replace(co_filename=name)
 
 
-class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
+class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
+    """The pickler of ``dumps``."""
+
     dispatch_table: ClassVar[Any] = ChainMap(
         {CodeType: _reduce_code}, cloudpickle.CloudPickler.dispatch_table
     )

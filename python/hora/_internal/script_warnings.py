@@ -7,12 +7,15 @@ import sys
 import threading
 import traceback
 import warnings
+from collections.abc import Callable
 from types import FrameType
 
 from hora._internal.autograph import without_autograph
 from hora._internal.stack_trace import is_library
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+listeners: list[Callable[[str], None]] = []  # each gets every message, before any filter applies
 
 
 @without_autograph
@@ -23,6 +26,8 @@ def warn(message: str, category: type[Warning] = UserWarning) -> None:
     thread without such a frame uses that of the main thread. A ``DeprecationWarning`` points at the
     caller of hora, which has to change, and so does a warning in a script that is itself installed.
     """
+    for listener in listeners:
+        listener(message)
     own = _frames_outside_hora(sys._getframe())
     frames = own
     if category is not DeprecationWarning:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import sys
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -182,14 +181,4 @@ def forget_names(process_set: int | None = None) -> None:
 
     All ranks must call this at the same point, for example after ``init()`` or ``join()``.
     """
-    # If hora.compat.name_rings is loaded, it resets its own counters and those of the engine.
-    rings = sys.modules.get("hora.compat.name_rings")
-    getattr(rings, "forget_names", _core.forget_names)(process_set)
-
-
-def __getattr__(name: str) -> Any:
-    if name not in ("NameRing", "NameRings"):  # exported by release 0.1
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from hora.compat import name_rings
-
-    return getattr(name_rings, name)
+    _core.forget_names(process_set)

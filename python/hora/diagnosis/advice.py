@@ -7,6 +7,7 @@ from hora.diagnosis.call_site import (
     DATA_LOADER,
     NEW_GROUP,
     is_in_ddp_forward,
+    is_in_divided_call,
     known_call,
     matches_backward_passes,
     program_frames,
@@ -27,6 +28,10 @@ DDP_FORWARD_REMEDY = (
     "DDP's forward pass communicates, for example to broadcast the buffers of batch norm. To "
     "evaluate on some ranks only, call model.module instead of the model."
 )
+DIVIDED_CALL_REMEDY = (
+    "All ranks must make each call of data_parallel. To evaluate or sample on some ranks only, "
+    "call model.module instead of the model."
+)
 OPTIMIZER_READ_REMEDY = (
     'Iterating over "params" in optimizer.param_groups reduces the gradients of the last backward '
     "pass, and so does a method that the wrapped optimizer's class adds. Do that on all ranks, or "
@@ -38,6 +43,9 @@ BACKWARD_PASS_REMEDY = (
     "hvd.join(). To skip a step with a NaN loss, call backward() on all ranks, and then decide by "
     "the gradient norm, which is the same on all of them. If a loss may be a constant, call "
     "optimizer.synchronize() on all ranks after backward()."
+)
+DATA_PARALLEL_REMEDY = (
+    "Alternatively, replace wrap_loader with hvd.data_parallel, which has no such limit"
 )
 LOADER_PASS_REMEDY = (
     "All ranks must call wrap_loader in the same order, start each pass, even for "
@@ -59,6 +67,8 @@ def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cyc
     if advice := _unmatched_loader_pass(waiter, late, is_cycle):
         return advice
     advice = _find_cause(waiter, operation, late, is_cycle)
+    if is_cycle and is_in_divided_call(waiter.stack + late.stack):
+        return f"{advice} {DIVIDED_CALL_REMEDY}".lstrip()
     # Without a cycle, the late rank may be about to read as well.
     is_read = reads_through_optimizer(waiter.stack) and (is_cycle or not advice)
     if is_read or (is_cycle and reads_through_optimizer(late.stack)):

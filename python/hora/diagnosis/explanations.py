@@ -21,12 +21,14 @@ from hora._internal.stack_trace import frames_of_main_thread, frames_of_thread
 from hora.diagnosis.advice import (
     BACKWARD_PASS_REMEDY,
     DDP_FORWARD_REMEDY,
+    DIVIDED_CALL_REMEDY,
     LOADER_PASS_REMEDY,
     OPTIMIZER_READ_REMEDY,
     uneven_batches,
 )
 from hora.diagnosis.call_site import (
     is_in_ddp_forward,
+    is_in_divided_call,
     matches_backward_passes,
     reads_through_optimizer,
     reads_wrapped_loader,
@@ -115,6 +117,8 @@ def explain_failure(message: str, is_mismatch: bool, is_torch: bool) -> str:
     stack = frames_of_thread(threading.get_ident()) + frames_of_main_thread()
     if reads_wrapped_loader(stack):
         return f"{message.removesuffix('.')}. {LOADER_PASS_REMEDY}"
+    if is_in_divided_call(stack):
+        return f"{message.removesuffix('.')}. {DIVIDED_CALL_REMEDY}"
     is_forward = is_in_ddp_forward(stack)
     if not (is_forward or reduces_gradients(stack) or waits_for_gradients.get()):
         return message

@@ -34,6 +34,7 @@ _MIN_MESSAGE_BYTES = 2048  # the time of smaller messages depends on the CPU, no
 _DOMINANT = 0.7  # a rank that has this share of its host's cost is named instead
 _MAX_SUSPECTS = 8  # limits the time of the analysis in a large job
 _MESSAGES = ""  # in place of a group's key, for sends and receives
+_AUTO_SHARES_REMEDY = 'Pass shares="auto" to hvd.data_parallel to give slow ranks less work.'
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,8 @@ def analyze(reports: Iterable[Report], period: str = "the run") -> Conclusion:
     if len(job.hosts) < 2:
         return Conclusion()
     late = sorted(_late_ranks(job), reverse=True)
+    if late and job.has_fixed_shares:
+        late[0] = late[0]._replace(text=f"{late[0].text} {_AUTO_SHARES_REMEDY}")
     links = _slow_link(job)
     findings = sorted(late + links, reverse=True)
     return Conclusion(
@@ -170,6 +173,7 @@ class _Job:
         reports = [report for report in all_reports if report["rank"] >= 0]
         self.period = period
         self.hosts = {report["rank"]: report["host"] for report in reports}
+        self.has_fixed_shares = any(report.get("has_fixed_shares") for report in reports)
         self.elapsed_s = median([report["elapsed_s"] for report in reports] or [0.0])
         self.transferring_s = median([report["transferring_s"] for report in reports] or [0.0])
         self.blocked_s: dict[int, float] = {}

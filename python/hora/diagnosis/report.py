@@ -133,6 +133,7 @@ class Report(TypedDict):
     links: list[Link]
     rack: Rack | None  # None if the job has one rack
     main_thread: MainThread | None  # None unless a background thread has made calls too
+    has_fixed_shares: bool  # the script uses data_parallel without shares="auto"
     recent: RecentPast | None  # None if the process has no group
 
 

@@ -8,7 +8,7 @@ ranks, and ``wrap_optimizer`` averages gradients while the backward pass is stil
     hvd.init()
     hvd.set_seed(0)
     optimizer = hvd.wrap_optimizer(optimizer, model)
-    loader = hvd.wrap_loader(loader, optimizer)
+    model = hvd.data_parallel(model)
 
 Start it with ``horarun -np 4 python train.py``.
 """
@@ -124,6 +124,9 @@ if TYPE_CHECKING:
     from hora.torch.algorithms.parameter_server import ParameterServer
     from hora.torch.algorithms.power_sgd import PowerSGD
     from hora.torch.algorithms.sharded.sharded_update import ShardedUpdate
+    from hora.torch.divided.interface import data_parallel
+    from hora.torch.divided.leaves import Samples
+    from hora.torch.divided.totals import batch_mean, batch_sum
     from hora.torch.loader.wrapped_loader import WrappedLoader, wrap_loader
     from hora.torch.objects import allgather_object, broadcast_object, metric_average
     from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
@@ -177,6 +180,7 @@ __all__ = [
     "ProcessSet",
     "Product",
     "ResourceError",
+    "Samples",
     "ShardedUpdate",
     "ShutDownError",
     "StallError",
@@ -199,6 +203,8 @@ __all__ = [
     "alltoall",
     "alltoall_async",
     "barrier",
+    "batch_mean",
+    "batch_sum",
     "broadcast",
     "broadcast_",
     "broadcast_async",
@@ -211,6 +217,7 @@ __all__ = [
     "cross_rank",
     "cross_size",
     "cuda_built",
+    "data_parallel",
     "ddl_built",
     "debug_state",
     "device",
@@ -278,6 +285,9 @@ _MODULES = {
     "hora.torch.algorithms.parameter_server": ("ParameterServer",),
     "hora.torch.algorithms.power_sgd": ("PowerSGD",),
     "hora.torch.algorithms.sharded.sharded_update": ("ShardedUpdate",),
+    "hora.torch.divided.interface": ("data_parallel",),
+    "hora.torch.divided.leaves": ("Samples",),
+    "hora.torch.divided.totals": ("batch_mean", "batch_sum"),
     "hora.torch.loader.wrapped_loader": ("WrappedLoader", "wrap_loader"),
     "hora.torch.objects": ("allgather_object", "broadcast_object", "metric_average"),
     "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 
@@ -27,6 +27,19 @@ def never_compile(function: _Function) -> _Function:
     skip = _eval_frame._FrameAction.SKIP
     _eval_frame.set_code_exec_strategy(
         function.__code__, _eval_frame._FrameExecStrategy(skip, skip)
+    )
+    function._torchdynamo_disable = True  # type: ignore[attr-defined]
+    return function
+
+
+def never_compile_frame(function: _Function) -> _Function:
+    """Like ``never_compile``, but the callees of ``function`` may be compiled."""
+    if _NEEDS_WRAPPER:
+        disable: Any = torch._disable_dynamo  # type: ignore[attr-defined]
+        return cast("_Function", disable(function, recursive=False))
+    actions = _eval_frame._FrameAction
+    _eval_frame.set_code_exec_strategy(
+        function.__code__, _eval_frame._FrameExecStrategy(actions.SKIP, actions.DEFAULT)
     )
     function._torchdynamo_disable = True  # type: ignore[attr-defined]
     return function

@@ -24,7 +24,7 @@ NAMES = {
             _current_graph_task_id _dispatch_get_registrations_for_dispatch_key _increment_version
             _is_tracing _len_torch_dispatch_stack""",
         "torch._C._dynamo.eval_frame": """
-            _FrameAction.SKIP _FrameExecStrategy set_code_exec_strategy""",
+            _FrameAction.DEFAULT _FrameAction.SKIP _FrameExecStrategy set_code_exec_strategy""",
         _C10D: """
             AllToAllOptions AllgatherOptions AllreduceCoalescedOptions AllreduceOptions
             Backend.Options._timeout BarrierOptions BroadcastOptions ErrorType GatherOptions
@@ -126,15 +126,24 @@ NAMES = {
             "_disable_dynamo _foreach_copy_ _foreach_div_ _foreach_mul_ _foreach_norm "
             "_foreach_zero_"
         ),
-        "torch._C": ("_current_autograd_node _current_graph_task_id _get_deterministic_algorithms"),
+        "torch._C": """
+            _current_autograd_node _current_graph_task_id _get_deterministic_algorithms
+            _will_engine_execute_node""",
+        "torch._C._functions.EmbeddingBackward0": """
+            _raw_saved_indices _saved_indices _saved_padding_idx _saved_scale_grad_by_freq
+            _saved_sparse""",
         _DIST: "_pg_map",
         "torch.Tensor": "_post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
-        "torch.autograd": "_engine_run_backward",
+        "torch.autograd": "_engine_run_backward _get_sequence_nr",
+        "torch.autograd.forward_ad": "_current_level",
+        "torch.autograd.graph.Node": "_input_metadata _sequence_nr",
         "torch.autograd.Variable": "_execution_engine.queue_callback",
         "torch.cuda": "_sleep",
-        "torch.nn.Module()": "_buffers _compiled_call_impl _metadata _modules _parameters",
+        "torch.nn.Module()": """
+            _buffers _compiled_call_impl _metadata _modules _non_persistent_buffers_set
+            _parameters""",
         "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
         "torch.optim.Optimizer()": """
             _optimizer_load_state_dict_post_hooks _optimizer_load_state_dict_pre_hooks
@@ -147,6 +156,7 @@ NAMES = {
         "torch.utils.data.dataloader._BaseDataLoaderIter()": """
             _dataset _index_sampler _num_yielded _persistent_workers""",
         "torch.utils.data.dataloader._MultiProcessingDataLoaderIter": "_try_put_index",
+        "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_rcvd_idx",
         "torch.utils._python_dispatch": "TorchDispatchMode",
     },
     # hora works without these: it tests for them, only sets them, or uses them in old versions
@@ -154,12 +164,13 @@ NAMES = {
     "optional": {
         "torch": "_dynamo.variables.distributed.ProcessGroupVariable",
         "torch._C": "_cuda_hasPrimaryContext _storage_Use_Count",
+        "torch._dynamo.OptimizedModule()": "_orig_mod",
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",
         "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
         "torch.utils.data._utils": "MP_STATUS_CHECK_INTERVAL",
-        "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_rcvd_idx _send_idx",
+        "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_send_idx",
         "torchdata.stateful_dataloader.StatefulDataLoader()": "_initial_iter_for_state_dict",
         "torch.ops._c10d_functional": "all_gather_into_tensor_out batch_p2p_ops.default._op_dk",
         f"{_C10D}.ProcessGroup": "_allgather_base",

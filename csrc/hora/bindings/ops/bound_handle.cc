@@ -10,6 +10,7 @@
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/bindings/python/thread_waits.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 
 namespace hora::bindings {
@@ -80,17 +81,20 @@ MainThreadWait::~MainThreadWait() {
 }
 
 bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
+  if (handle.done()) return true;
   const MainThreadWait wait(handle);
-  while (!handle.done()) {
-    const TimePoint now = Now();
-    if (now >= deadline) return false;
+  NotifyWaitObserver(/*is_start=*/true);
+  for (TimePoint now = Now(); !handle.done() && now < deadline;) {
     {
       const GilRelease release;
       set.Wait(handle, std::min(deadline, now + kSignalCheckInterval), now);
     }
+    const TimePoint start = std::exchange(now, Now());
+    AddThreadWait(now - start);
     if (!handle.done() && PyErr_CheckSignals() != 0) throw py::error_already_set();
   }
-  return true;
+  NotifyWaitObserver(/*is_start=*/false);
+  return handle.done();
 }
 
 bool UsesOperands(const Handle& handle, const StreamSync* device) {

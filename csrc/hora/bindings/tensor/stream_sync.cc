@@ -7,6 +7,7 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/python/gil.h"
+#include "hora/bindings/python/thread_waits.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 
 namespace hora::bindings {
@@ -53,7 +54,11 @@ Result<StreamSync::Order> StreamSync::Follow(const EventPool::Lease& event,
     constexpr std::string_view kNotFromOutside =
         "a graph cannot wait for an operation outside of it. Wait before the capture, or after it";
     Status status = CheckNotCapturing(*runtime_, current, kNotFromOutside);
-    if (status.ok()) status = runtime_->Wait(current, *event);
+    if (status.ok()) {
+      NotifyWaitObserver(/*is_start=*/true);
+      status = runtime_->Wait(current, *event);
+      NotifyWaitObserver(/*is_start=*/false);
+    }
     if (!status.ok()) return Fail(std::move(status));
   }
   if (!(current == submitted_on_)) return Order::kElsewhere;

@@ -71,9 +71,13 @@ class TfDataServiceConfig:
 
     def write(self, filename: str) -> None:
         """Writes the config atomically to a file that only this user can read."""
-        with tempfile.NamedTemporaryFile("w", dir=Path(filename).parent, delete=False) as file:
-            json.dump(self.to_dict(), file)
-        os.replace(file.name, filename)
+        descriptor, temporary = tempfile.mkstemp(dir=Path(filename).parent)
+        try:
+            with open(descriptor, "w", encoding="utf-8") as file:
+                json.dump(self.to_dict(), file)
+            os.replace(temporary, filename)
+        finally:
+            Path(temporary).unlink(missing_ok=True)  # it contains the key
 
     @staticmethod
     def read(filename: str, wait_for_file_creation: bool = False) -> TfDataServiceConfig:

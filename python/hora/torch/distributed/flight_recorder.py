@@ -100,8 +100,11 @@ def dump_after_timeout() -> None:
             path.parent.mkdir(parents=True, exist_ok=True)
             # torchfrtrace reads every file whose name contains the common prefix of the dumps.
             partial = path.with_name(f".{secrets.token_hex(8)}.tmp")
-            partial.write_bytes(pickle.dumps(trace))
-            partial.replace(path)
+            try:
+                partial.write_bytes(pickle.dumps(trace))
+                partial.replace(path)
+            finally:
+                partial.unlink(missing_ok=True)
             outcome = f"wrote its last {len(entries)} operation(s) to {path}"
         except OSError as error:
             outcome = f"cannot write {path} ({error.strerror}); set TORCH_FR_DUMP_TEMP_FILE"

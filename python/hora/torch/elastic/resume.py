@@ -11,6 +11,7 @@ from hora._internal.script_warnings import warn
 from hora.elastic.state import commits_lost_error
 from hora.errors import UsageError
 from hora.membership import detect
+from hora.membership.size_options import size_options
 from hora.torch.elastic.distributed.fsdp import Layout
 from hora.torch.elastic.resharding import has_encoded_shards, needs_resharding, reshard
 from hora.torch.elastic.stages import RESULT, STAGE, Stage, select_stage
@@ -270,6 +271,6 @@ def warn_of_lost_states(resumed: Resumed, *, is_rank_local: bool) -> None:
         warn(
             f"resuming from commit {resumed.commit.number} without the rank-local state (random "
             f"numbers, buffers, local parameters, residuals) of ranks {lost}, so the result will "
-            "differ from an uninterrupted run. To prevent this, set --min-np to the full size and "
-            "use keep_on_another_host()",
+            f"differ from an uninterrupted run. To prevent this, set {size_options().minimum} to "
+            "the full size and use keep_on_another_host()",
         )

@@ -18,6 +18,7 @@ from hora.elastic.state import wait_for_device
 from hora.errors import HostsUpdatedInterrupt, UsageError
 from hora.frameworks.objects import allreduce_max
 from hora.membership import detect
+from hora.membership.size_options import size_options
 from hora.torch.elastic.distributed.fsdp import find_layouts
 from hora.torch.elastic.object_state import ObjectState
 from hora.torch.elastic.reset_changes import apply_changes, record_changes
@@ -468,8 +469,9 @@ class TorchState(ObjectState):
             held = sorted(resumed.plan.holders)
             raise UsageError(
                 f"cannot resume '{sharded[0]}': it is sharded over {commit.size} ranks, but the "
-                f"group has {runtime.size()} ranks and the shards of ranks {held}. Set --min-np to "
-                "the full size, and use keep_in() or keep_on_another_host()"
+                f"group has {runtime.size()} ranks and the shards of ranks {held}. Set "
+                f"{size_options().minimum} to the full size, and use keep_in() or "
+                "keep_on_another_host()"
             )
         is_rank_local = any(map(has_rank_local_state, contents.objects().values()))
         warn_of_lost_states(resumed, is_rank_local=is_rank_local or bool(contents.per_rank))

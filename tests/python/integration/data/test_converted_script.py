@@ -1,4 +1,4 @@
-"""A script with the README's steps reaches the weights of the original, whatever the ranks."""
+"""A converted script reaches the weights of the original, whatever the ranks."""
 
 from __future__ import annotations
 
@@ -27,14 +27,15 @@ def test_weights_are_the_originals_on_any_ranks_and_after_resuming_on_others(net
     path = None
     for layout in ([1], [1, 1], [2, 1], [3, 2]):
         with fork_ranks(network, layout) as ranks:
-            (weights,) = ranks.call_on([0], train, False)
+            (weights,) = ranks.call_on([0], train, None)
             expected = [pytest.approx(weights, abs=1e-7)] * sum(layout)
             ranks.call(hvd.init)
-            assert ranks.call(train, True) == expected
+            assert ranks.call(train, "data_parallel") == expected
+            assert ranks.call(train, "wrap_loader") == expected
             if path:
-                assert ranks.call(train, True, "cpu", path) == expected
+                assert ranks.call(train, "wrap_loader", "cpu", path) == expected
             path = str(tmp_path / f"saved by {sum(layout)} ranks.pt")
-            assert ranks.call(train, True, "cpu", path, 6 + sum(layout)) != expected
+            assert ranks.call(train, "wrap_loader", "cpu", path, 6 + sum(layout)) != expected
 
 
 @pytest.mark.cpu_bound
@@ -53,3 +54,11 @@ def test_error_of_a_pass_on_one_rank_names_the_line_and_the_remedy(network, othe
     if other_call != "shutdown":  # that error is raised at once, with the line in its traceback
         line = lone_passes.evaluate.__code__.co_firstlineno + 1
         assert f"evaluate at {lone_passes.__file__}:{line}" in message
+
+
+@pytest.mark.parametrize("other_call", ["barrier", "next_step", "shutdown"])
+def test_error_of_a_divided_call_on_one_rank_names_the_remedy(network, other_call):
+    with fork_ranks(network, [1, 1], {"HORA_STALL_ABORT_SECONDS": "3"}) as ranks:
+        assert (
+            "model.module" in ranks.call(lone_passes.error_of_divided_call_on_rank_0, other_call)[0]
+        )

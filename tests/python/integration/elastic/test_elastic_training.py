@@ -22,6 +22,8 @@ COMMITS = str(Path(__file__).with_name("killed_commits_program.py"))
 
 SHARDS = str(Path(__file__).with_name("shards_program.py"))
 
+DIVIDED = str(Path(__file__).with_name("divided_program.py"))
+
 UNEVEN = str(Path(__file__).with_name("uneven_epochs_program.py"))
 
 RESIZED = str(Path(__file__).with_name("resized_program.py"))
@@ -29,14 +31,15 @@ RESIZED = str(Path(__file__).with_name("resized_program.py"))
 UNRECOVERABLE = str(Path(__file__).with_name("unrecoverable_program.py"))
 
 
-def run(folder, script: str, *options: str, killed: tuple[str, ...], has_spares=False) -> list[str]:
+def run(
+    folder, script: str, *options: str, killed: tuple[str, ...], has_spares=False, arguments=()
+) -> list[str]:
     """Runs the script and returns its output lines. ``killed`` holds "SLOT.STEP" kill points."""
     python = sys.executable if has_spares else forked_python()
     for point in killed:
         (folder / point).touch()
-    result = launched.run(
-        "--no-prefix", *options, sys.executable, script, folder, python=python, timeout_s=DEADLINE_S
-    )
+    command = sys.executable, script, folder, *arguments
+    result = launched.run("--no-prefix", *options, *command, python=python, timeout_s=DEADLINE_S)
     assert result.stderr.count("was killed by SIGKILL") == len(killed), result.stderr
     return result.stdout.splitlines()
 
@@ -58,6 +61,21 @@ def test_training_is_unaffected_by_kills_during_commit(tmp_path):
 def test_shards_give_same_result_for_any_group_size(tmp_path):
     found = run(tmp_path, SHARDS, "-np", "4", "--min-np", "1", killed=("3.4", "2.6"))
     assert found == ["[4, 3, 2] 4 differing: []"] * 4
+
+
+@pytest.mark.parametrize("loader", ["plain", "workers", "stateful", "stream"])
+def test_divided_job_that_shrinks_and_grows_equals_one_process(tmp_path, loader):
+    """Rank 0 dies inside a divided call. Its replacement joins some steps later."""
+    options = "-np", "3", "--min-np", "1", "--spares", "0"
+    found = run(tmp_path, DIVIDED, *options, killed=("0.6",), arguments=(loader, 3))
+    assert found == ["[3, 2, 3]"] * 3
+
+
+def test_divided_job_resumes_within_an_epoch_on_more_ranks(tmp_path):
+    assert run(tmp_path, DIVIDED, "-np", "1", killed=(), arguments=("stateful", 1, 6)) == []
+    (tmp_path / "may join").touch()
+    found = run(tmp_path, DIVIDED, "-np", "2", killed=(), arguments=("stateful", 2))
+    assert found == ["[1, 2]"] * 2
 
 
 @pytest.mark.allow_stderr("DivergenceWarning")

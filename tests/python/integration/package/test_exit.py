@@ -65,7 +65,7 @@ os.modules = [*sys.modules.values()]
 
 
 def test_example_of_the_readme_with_batch_norm_adam_and_a_scheduler(tmp_path):
-    block = next(b for b in manual.ALL if b.page == "README.md" and "wrap_loader" in b.text)
+    block = next(b for b in manual.ALL if (b.page, b.language) == ("README.md", "diff"))
     script = "".join(line[1:] for line in block.text.splitlines(True) if line[0] != "-")
     changes = {
         r"optim\.SGD": "optim.Adam",

@@ -6,7 +6,6 @@ import importlib
 import os
 import re
 from contextlib import suppress
-from copy import deepcopy
 from types import SimpleNamespace
 
 import numpy
@@ -16,7 +15,7 @@ import torch.distributed as dist
 from support.package import manual
 from support.package.example_env import ExampleEnv
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import Subset
 
 pytestmark = pytest.mark.torch_version
 
@@ -86,6 +85,8 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
 def test_example(hvd, run_block, block):
     if "_reconfigure" in block.text and not hasattr(dist, "_reconfigure"):
         pytest.skip("needs PyTorch 2.14")
+    if "torchdata" in block.text:
+        pytest.importorskip("torchdata")
     names = (env := run_block(block)).names
     for marker, holds in EXPECTATIONS.items():
         if marker in block.text:
@@ -141,16 +142,10 @@ def weighs_samples(names):
     return names["batch"] is None and names["optimizer"]._reducer.weight == expected
 
 
-def counts_all_samples(names):
-    """Returns whether the validation has counted the correct predictions of the whole set."""
-    labels = names["val_set"][:][1]
-    return names["correct"] == (names["scores"].argmax(1) == labels).sum()
-
-
-def has_whole_loss(names):
-    """Returns whether the printed loss is that of the last batch, which has only one sample."""
-    loss = names["hvd"].broadcast_object(names["loss"].item())
-    return len(names["batch"][1]) == 1 and names["mean_loss"].compute() == pytest.approx(loss)
+def has_old_weights(names):
+    """Returns whether the model has rank 0's weights from nn.DataParallel."""
+    saved = names["hvd"].broadcast_object(names["old_weights"]["module.head.weight"])
+    return torch.equal(names["model"].head.weight, saved)
 
 
 def is_same_on_all_ranks(names, value):
@@ -161,11 +156,10 @@ def is_same_on_all_ranks(names, value):
 EXPECTATIONS = {
     "stratify=labels": every_class,
     "random_split": lambda names: is_same_on_all_ranks(names, names["val_set"].indices),
-    "ReduceLROnPlateau": lambda names: is_same_on_all_ranks(names, names["val_loss"]),
+    "ema = ": lambda names: is_same_on_all_ranks(names, names["ema"].head.weight.tolist()),
+    "old_path": has_old_weights,
     "set_weight(0 if": weighs_samples,
-    "in whole_batches": has_whole_loss,
     '"loss.txt"': lambda names: os.path.exists("loss.txt") == names["hvd"].is_primary(),
-    "val_loader.gather": counts_all_samples,
     "total / len(loader)": lambda names: round(names["total"] / len(names["loader"]), 4) == 0.6532,
     "total = h": lambda names: torch.equal(
         names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)
@@ -184,81 +178,97 @@ EXPECTATIONS = {
 }
 
 
+# Maps a substring of a block with a divided call to the expression of its result.
+DIVIDED_RESULTS = {
+    "def compute_loss": "compute_loss(tokens)",
+    "def detect": "boxes",
+    "def total_loss": "model.head.weight",
+    "= lstm(": "outputs, state",
+    "= encoder(": "scores",
+}
+
+
 @CPU
 @pytest.mark.ranks(2)
-def test_recipe_without_a_loader_trains_a_language_model_as_one_process_does(hvd):
-    def loss_of(scores, labels):  # view() requires contiguous labels
-        return torch.nn.functional.cross_entropy(scores.view(-1, 5), labels.view(-1))
+@pytest.mark.parametrize(
+    ("block", "result"),
+    [
+        pytest.param(block, result, id=str(block))
+        for block in manual.python("")
+        for marker, result in DIVIDED_RESULTS.items()
+        if marker in block.text
+    ],
+)
+def test_divided_call_has_the_result_of_the_undivided_one(hvd, block, result, tmp_path):
+    def undivided(function=None, **_):
+        return undivided if function is None else function
 
-    torch.manual_seed(0)
-    model = torch.nn.Embedding(5, 5)
-    original = deepcopy(model)
-    batches = [torch.randint(5, (2, size, 3)).unbind() for size in (4, 5, 1)]
-    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
-    printed = []
-    names = {"hvd": hvd, "model": model, "optimizer": optimizer, "loss_of": loss_of}
-    (block,) = [each for each in manual.python("") if "in whole_batches" in each.text]
-    block.run(names | {"whole_batches": batches, "print": printed.append}, block.text)
+    def run(api):
+        names = ExampleEnv(hvd, block.text, tmp_path).names | {"hvd": api}
+        if "(model(**batch)" in block.text:
+            names["model"] = names["language_model"]
+        block.run(names)
+        return eval(result, names)
 
-    reference = torch.optim.SGD(original.parameters(), lr=0.1)
-    for (inputs, labels), found in zip(batches, printed, strict=True):
-        reference.zero_grad()
-        loss = loss_of(original(inputs), labels)
-        loss.backward()
-        reference.step()
-        assert found == pytest.approx(loss.item())
-    torch.testing.assert_close(model.weight, original.weight)
+    calls = {name: getattr(hvd, name) for name in ("Samples", "batch_mean", "batch_sum")}
+    torch.testing.assert_close(run(hvd), run(SimpleNamespace(data_parallel=undivided, **calls)))
 
 
-def run_training_guide(hvd, folder, last_block, epochs_before_failure=None):
-    """Runs the guide's blocks in order and in one namespace. Returns it and each step's noise."""
+TRAINING = "docs/guides/training.md"
+WRAP_LOADER = "docs/concepts/wrap-loader.md"
+# The blocks that a script with checkpoints consists of, each as its page and a substring.
+CHECKPOINT_RECIPES = {
+    "data_parallel": [
+        ("docs/quickstart.md", "hvd.data_parallel"),
+        (TRAINING, "stateful"),
+    ],
+    "wrap_loader": [
+        (WRAP_LOADER, "random_split"),
+        (WRAP_LOADER, "with_grad=True"),
+        (WRAP_LOADER, "stateful"),
+    ],
+}
+
+
+def run_recipe(hvd, folder, recipe, epochs_before_failure=None):
+    """Runs a recipe's blocks in one namespace. Returns it, and the noise of each step."""
+
+    def add_noise(_module, arguments):
+        noises.append(torch.randn_like(arguments[0]))
+        return arguments[0] + noises[-1]
 
     def train_step(batch):
-        if epochs_before_failure == names.get("epoch") and "stateful" in names:
+        if epochs_before_failure == names["epoch"]:
             raise InterruptedError
-        noises.append(torch.randn_like(batch[0]))
         names["optimizer"].zero_grad()
-        env.loss_of(batch[0] + noises[-1]).backward()
+        with names["model"].register_forward_pre_hook(add_noise):  # inside a divided call
+            env.loss_of(batch).backward()
         names["optimizer"].step()
 
-    env, noises = ExampleEnv(hvd, "set_weight", folder), []
+    env, noises = ExampleEnv(hvd, "", folder), []
     names = env.names
-    names |= {"train_step": train_step, "whole_batches": DataLoader(names["dataset"], 16)}
+    names |= {"train_step": train_step, "print": lambda _: None}
     names["make_dataset"] = lambda: Subset(names["dataset"], range(60))
-    names["batches"] = names["batches"][:3]
-    for block in manual.python(""):
-        if block.page == "docs/guides/training.md":
-            noises.clear()
-            with suppress(InterruptedError):
-                block.run(names)
-            if last_block in block.text:
-                break
+    for page, marker in CHECKPOINT_RECIPES[recipe]:
+        (block,) = [x for x in manual.python("") if x.page == page and marker in x.text]
+        with suppress(InterruptedError):
+            block.run(names, block.text.replace("1024", "128"))
     return names, noises
 
 
 @CPU
 @pytest.mark.ranks(2)
 @pytest.mark.filterwarnings("error::RuntimeWarning")
-def test_blocks_of_the_training_guide_run_in_their_order(hvd, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    names, _ = run_training_guide(hvd, tmp_path, "own_batches")
-    for name in "model", "ema":
-        assert is_same_on_all_ranks(names, names[name].head.weight.tolist())
-
-
-@CPU
-@pytest.mark.ranks(2)
-def test_job_that_resumes_by_the_training_guide_equals_an_uninterrupted_one(
-    hvd, tmp_path, monkeypatch
-):
-    monkeypatch.chdir(tmp_path)
-    expected, all_noises = run_training_guide(hvd, tmp_path, "stateful")
+@pytest.mark.parametrize("recipe", CHECKPOINT_RECIPES)
+def test_job_that_resumes_by_the_manual_equals_an_uninterrupted_one(hvd, tmp_path, recipe):
+    expected, all_noises = run_recipe(hvd, tmp_path, recipe)
     (folder := tmp_path / "interrupted").mkdir()
-    _, first = run_training_guide(hvd, folder, "stateful", epochs_before_failure=3)
-    found, rest = run_training_guide(hvd, folder, "stateful")
+    _, first = run_recipe(hvd, folder, recipe, epochs_before_failure=3)
+    found, rest = run_recipe(hvd, folder, recipe)
     assert first and rest and not is_same_on_all_ranks(found, rest[0].tolist())
     torch.testing.assert_close(first + rest, all_noises, rtol=0, atol=0)
     torch.testing.assert_close(found["model"].state_dict(), expected["model"].state_dict())
+    assert is_same_on_all_ranks(found, [each.tolist() for each in found["model"].parameters()])
 
 
 @CPU

@@ -17,6 +17,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
+from support.package.example_models import example_models
+
 SAMPLES = 64
 INPUTS = 4
 CLASSES = 3
@@ -45,7 +47,8 @@ class ExampleEnv:
         if "hvd.add_process_set([2, 3])" in text:  # neighbors read the same samples
             rank //= 2
         is_model_parallel = "parallelize_module" in text
-        if is_model_parallel:  # all ranks read the same samples
+        is_divided = "hvd.data_parallel" in text
+        if is_model_parallel or is_divided:  # all ranks read the same samples
             rank = 0
         # An example that builds its optimizer must also give all ranks the same weights.
         has_own_weights = re.search(r"broadcast_parameters\(model|wrap_opt|DistributedOpt", text)
@@ -72,7 +75,6 @@ class ExampleEnv:
             "val_set": Subset(dataset, range(13)), "download_dataset": lambda: None,
             "make_dataset": lambda: dataset,
             "loader": DataLoader(dataset, batch_size=16, shuffle=True),
-            "class_weights": torch.arange(1.0, CLASSES + 1),
             "sampler": hvd.elastic.ElasticSampler(dataset),
             "batches": batches, "own_batches": batches, "batch": batches[0], "inputs": inputs,
             "targets": torch.randint(CLASSES, (len(inputs),), generator=generator),
@@ -80,13 +82,19 @@ class ExampleEnv:
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),
         }  # fmt: skip
-        if "whole_batches" in text:  # the last batch leaves rank 1 without a sample
-            self.names["whole_batches"] = DataLoader(dataset, SAMPLES - 1)
+        if is_divided:
+            self.names |= example_models()
+        if "def total_loss" in text:
+            self.names["samples"] = list(DataLoader(Subset(dataset, range(17))))
             model.eval()  # BatchNorm cannot train on one sample
+        if "old_path" in text:
+            weights = nn.DataParallel(Net()).state_dict()
+            self.names |= {"old_path": str(folder / "old.pt"), "old_weights": weights}
+            hvd.save_on_primary(weights, self.names["old_path"])
         # assumes a wrapped optimizer
         if "optimizer" in text and not re.search(_BUILDS_OPTIMIZER, text):
             self.names["optimizer"] = hvd.wrap_optimizer(self.names["optimizer"], model)
-        if "wrap_loader(loader" not in text:
+        if "wrap_loader(loader" not in text and not is_divided:
             self.names["loader"] = hvd.wrap_loader(self.names["loader"])
         self._batches = batches
         self.names["loss"] = self.loss_of(batches[0])

@@ -1,6 +1,8 @@
-"""A training script for one process, which runs either unchanged or with the README's steps.
+"""A training script for one process, which runs unchanged or converted.
 
-As a program, it runs an elastic job that loses rank 0 and later gains a rank.
+The conversion is "data_parallel", as in the README, or "wrap_loader". None leaves it unchanged.
+
+As a program, it runs an elastic job with wrap_loader that loses rank 0 and later gains a rank.
 Usage: converted_script.py FOLDER
 """
 
@@ -23,7 +25,7 @@ STEPS_PER_EPOCH = 5  # the last batch has two samples
 class Script:
     """The objects of the script. No number of ranks above 1 divides its batches."""
 
-    def __init__(self, is_converted, device="cpu"):
+    def __init__(self, conversion, device="cpu"):
         torch.manual_seed(0)
         inputs = torch.randn(30, 4, dtype=torch.double)
         self.loader = DataLoader(TensorDataset(inputs, inputs.argmax(1)), 7, shuffle=True)
@@ -31,8 +33,11 @@ class Script:
         self.model.to(device, torch.double)
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.05)
         self.device = device
-        if is_converted:
+        if conversion:
             self.optimizer = hvd.wrap_optimizer(self.optimizer, self.model)
+        if conversion == "data_parallel":
+            self.model = hvd.data_parallel(self.model)
+        elif conversion == "wrap_loader":
             self.loader = hvd.wrap_loader(self.loader, self.optimizer)
 
     def step(self, inputs, labels):
@@ -49,9 +54,9 @@ class Script:
         return nn.utils.parameters_to_vector(self.model.parameters()).tolist()
 
 
-def train(is_converted, device="cpu", path=None, last_step=None):
+def train(conversion, device="cpu", path=None, last_step=None):
     """Returns the last weights. The script resumes from ``path``, or saves it at ``last_step``."""
-    script = Script(is_converted, device)
+    script = Script(conversion, device)
     epoch = step = 0
     if path and not last_step:
         saved = torch.load(path, map_location="cpu", weights_only=True)
@@ -96,12 +101,12 @@ def train_elastically(state, script, folder):
 def main(folder):
     from support.jobs.waiting import wait_until
 
-    expected = train(is_converted=False)
+    expected = train(None)
     generator = torch.get_rng_state()
     if (folder / "died").exists():
         wait_until((folder / "may join").exists, "the survivors' second epoch", 60)
     hvd.init()
-    script = Script(is_converted=True)
+    script = Script("wrap_loader")
     state = hvd.elastic.TorchState(**script.stateful(), epoch=0, step=0, sizes=[])
     train_elastically(state, script, folder)
     torch.testing.assert_close(script.weights(), expected, rtol=0, atol=1e-7)

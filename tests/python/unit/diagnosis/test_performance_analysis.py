@@ -218,6 +218,20 @@ def test_summary_needs_a_finding_and_a_run_of_over_a_minute():
     assert summary.text(310) == ""
 
 
+def test_summary_names_auto_shares_once_and_only_for_late_ranks_with_fixed_shares():
+    def text(reports, has_fixed_shares):
+        summary = Summary()
+        summary.update(entries([each | {"has_fixed_shares": has_fixed_shares} for each in reports]))
+        return summary.text(101)
+
+    late = job(2, 1, (900, 20))
+    assert 'run). Pass shares="auto" to hvd.data_parallel' in text(late, True)
+    assert "shares" not in text(late, False)
+    assert text(job(2, 1, (900, 1)), True) == ""
+    reports = [each | {"has_fixed_shares": True} for each in RECORDED["two late ranks"]]
+    assert ["shares" in each for each in analyze(reports).findings] == [True, False]
+
+
 def test_summary_keeps_its_result_while_the_job_ends():
     summary = Summary()
     summary.update(entries(job(2, 1, (900, 20))))

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch.nn.parallel.distributed import DistributedDataParallel
 
 from hora.errors import UsageError
+from hora.membership.size_options import size_options
 from hora.torch.distributed.default_compression import plan_compression
 from hora.torch.elastic.distributed import ddp_state
 from hora.torch.elastic.distributed.elastic_group import elastic_backend_of
@@ -147,5 +148,5 @@ def reject_unrecoverable() -> None:
         if used := [feature for feature, is_used in features.items() if is_used]:
             raise UsageError(
                 f"hvd.elastic.run: cannot recover a DistributedDataParallel model with {used[0]}. "
-                "Remove that option, or start the job without --min-np"
+                f"Remove that option, or start the job without {size_options().minimum}"
             )

@@ -14,6 +14,7 @@ import torch
 
 from hora.core.plain_data import leaves
 from hora.errors import UsageError
+from hora.membership.size_options import size_options
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch_patches.private_names import require
 
@@ -106,7 +107,8 @@ def reject_unrecoverable(value: object) -> None:
     if torch.__version__ < "2.13":
         raise UsageError(
             f"hvd.elastic.run: FSDP2 in PyTorch {torch.__version__} cannot continue after an "
-            "interrupted step. Install PyTorch 2.13 or newer, or start the job without --min-np"
+            "interrupted step. Install PyTorch 2.13 or newer, or start the job without "
+            f"{size_options().minimum}"
         )
     require("elastic_fsdp")
 

@@ -36,6 +36,7 @@ from hora.errors import (
 from hora.membership import detect, launcher_protocol
 from hora.membership.offers import Listeners, first_routable, reach
 from hora.membership.root_cause import RANK_LOST, find_rank_loss
+from hora.membership.size_options import size_options
 from hora.membership.store import LOOPBACK, choose_address, split_endpoint
 from hora.membership.topology import Bootstrap
 from hora.torch.distributed import factory
@@ -362,5 +363,6 @@ def _verify_ranks(reason: str, by_slot: bool) -> None:
         raise UsageError(
             f"hvd.elastic.run: {max(reasons)} needs the {max(sizes)} ranks with which the job "
             f"started, in the same order, but the job continues with ranks {slots}. Use "
-            f"TorchState, and --min-np {max(sizes)} so that the job waits for a replacement"
+            f"TorchState, and set {size_options().minimum} to {max(sizes)} so that the job "
+            "waits for a replacement"
         )

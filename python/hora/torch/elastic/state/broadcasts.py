@@ -13,6 +13,8 @@ import torch
 from hora import runtime
 from hora._internal.script_warnings import warn
 from hora.errors import UsageError
+from hora.frameworks.objects import allreduce_max
+from hora.membership.size_options import size_options
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.elastic.state.contents import Contents, naming_misfit
 from hora.torch.elastic.state.entries import Entry, Share
@@ -54,8 +56,8 @@ def complete_state(contents: Contents, root: int, holders: Collection[int]) -> N
         if not senders:
             raise UsageError(
                 f"cannot resume '{entry.name}': it is trained on ranks {ranks}, and none of them "
-                "has the last commit. Use keep_in() or keep_on_another_host(), and set --min-np "
-                "to the full size"
+                "has the last commit. Use keep_in() or keep_on_another_host(), and set "
+                f"{size_options().minimum} to the full size"
             )
         if process_set is None:
             continue
@@ -76,7 +78,10 @@ def complete_positions(contents: Contents, root: int, holders: Collection[int], 
 
     ``size`` is the number of ranks that made the commit. A position may identify its rank's shard,
     so a rank copies the root's only if it is a count, or if the ranks' positions never differed.
+    With whole batches, a position that is equal on all holders belongs to no shard.
     """
+    if allreduce_max([contents.has_whole_batches], "hora.elastic.whole_batches")[0]:
+        contents.mark_whole_batches()
     if not (positions := contents.positions()):
         return
     own = contents.initial_positions, contents.digest_positions()
@@ -85,22 +90,24 @@ def complete_positions(contents: Contents, root: int, holders: Collection[int], 
     )
     new = [rank for rank in range(runtime.size()) if rank not in holders]
     for entry in positions:
-        is_equal = len({item.get(entry.name) for item in initial}) == 1
-        is_equal &= len({current[rank][entry.name] for rank in holders}) == 1
-        is_copied = (entry.is_count or is_equal) and not contents.is_marked(entry.name)
+        is_own = contents.is_marked(entry.name)
+        is_equal = len({current[rank][entry.name] for rank in holders}) == 1
+        was_equal = len({item.get(entry.name) for item in initial}) == 1
+        is_whole = contents.has_whole_batches and is_equal and not is_own
+        is_copied = is_whole or ((entry.is_count or (is_equal and was_equal)) and not is_own)
         if new and is_copied:
             state, extra = _sharer(contents, root, global_process_set)(entry.capture)
             if runtime.rank() in new:
-                entry.adopt(state, extra)
-        if runtime.rank() == 0 and entry.has_fixed_shard:
+                (entry.load if is_whole else entry.adopt)(state, extra)
+        if runtime.rank() == 0 and entry.has_fixed_shard and not is_whole:
             start = f"the position of rank {root}" if is_copied else "their initial position"
             others = f", and ranks {new} start from {start}" if new else ""
             warn(
                 f"cannot redistribute the data of '{entry.name}': the commit is from {size} ranks, "
                 f"and the job has {runtime.size()}. Ranks {list(holders)} continue from their own "
                 f"positions{others}. Samples may be skipped or repeated, and no rank takes over "
-                "the shard of a missing rank. To prevent this, use ElasticSampler, or set --min-np "
-                "to the full size and use keep_on_another_host()",
+                "the shard of a missing rank. To prevent this, use ElasticSampler, or set "
+                f"{size_options().minimum} to the full size and use keep_on_another_host()",
             )
 
 

@@ -18,12 +18,14 @@ from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
 from hora.core.plain_data import leaves
 from hora.errors import UsageError
+from hora.torch.divided.call_counts import call_counts
 from hora.torch.elastic.distributed import fsdp
 from hora.torch.elastic.state.entries import (
     Entry,
     GeneratorEntry,
     ParameterEntry,
     PerRankEntry,
+    RandomStateEntry,
     SamplerEntry,
     ScalerEntry,
     ShardsEntry,
@@ -48,6 +50,7 @@ from hora.torch.elastic.storage.replication import digest_of
 
 EXTRA = "_extra"  # the extra values of each entry, by name
 RANDOM = "_random"  # the states of the global random number generators
+_WHOLE_BATCHES = "has_whole_batches"  # a key within RANDOM
 _ORIGINAL = "_original"  # the values that are still the objects passed to the constructor
 # Values of these types describe the shard of one rank, even without a state_dict.
 _SHARDED_DATA = DataLoader, DistributedSampler, IterableDataset
@@ -91,6 +94,17 @@ class Contents:
         self._nested_data = _nested_data(self._originals)
         self._verified: set[type] = set()
         self._loadable_keys: dict[str, set[str]] = {}  # by module
+        self._earlier_calls = call_counts.with_grad
+        self._is_marked_whole = False
+
+    @property
+    def has_whole_batches(self) -> bool:
+        """Whether the state trains with ``data_parallel``, so that all ranks read the same data."""
+        return self._is_marked_whole or call_counts.with_grad > self._earlier_calls
+
+    def mark_whole_batches(self) -> None:
+        """Records that another process has trained this state with ``data_parallel``."""
+        self._is_marked_whole = True
 
     @property
     def names(self) -> list[str]:
@@ -123,7 +137,11 @@ class Contents:
         """Returns the entries of generators and data positions, in the same order on all ranks."""
         entries = self.entries()
         found = [entry for entry in entries if isinstance(entry, PerRankEntry)]
-        return sorted(found + global_generator_entries(entries), key=lambda entry: entry.name)
+        if self.has_whole_batches:
+            found.append(RandomStateEntry("the global generators", None, {}))
+        else:
+            found += global_generator_entries(entries)
+        return sorted(found, key=lambda entry: entry.name)
 
     def digest_positions(self) -> dict[str, str]:
         """Returns a digest of each entry of ``positions`` by name."""
@@ -188,6 +206,7 @@ class Contents:
         for entry in entries:
             entry.before_capture()
         random_state = get_random_state() | find_causes(entry.value for entry in entries)
+        random_state[_WHOLE_BATCHES] = self.has_whole_batches
         referring = self.capture_values()  # a module must store its parts, and not their names
         data: dict[str, Any] = {**dict.fromkeys(referring), EXTRA: {}, RANDOM: random_state}
         objects = self.objects()
@@ -229,6 +248,8 @@ class Contents:
         self.load_values(data)
         if RANDOM in data:
             set_random_state(data[RANDOM])
+            if data[RANDOM].get(_WHOLE_BATCHES):
+                self.mark_whole_batches()
         self.prepare_loaders()
 
     def load_values(self, data: Mapping[str, Any], *, is_initial: bool = False) -> None:

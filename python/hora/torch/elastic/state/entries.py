@@ -19,6 +19,7 @@ from hora.errors import UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.elastic.distributed.fsdp import has_shards, uses_dtensors
 from hora.torch.elastic.state.in_place import can_overwrite
+from hora.torch.elastic.state.random_state import get_random_state, set_random_state
 from hora.torch.elastic.state.shards import Shards
 from hora.torch.operations.broadcasts import broadcast_
 from hora.torch.operations.devices import receiving_gpu
@@ -185,6 +186,18 @@ class GeneratorEntry(PerRankEntry):
             self.value.setstate(state)
         else:
             self.value.set_state(state)
+
+
+class RandomStateEntry(PerRankEntry):
+    """All global generators, including that of the GPU. It has no object."""
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the generators' states."""
+        return get_random_state(), {}
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Sets the generators' states."""
+        set_random_state(state)
 
 
 class ScalerEntry(RankLocalEntry):

@@ -9,6 +9,7 @@ import torch
 
 from hora import runtime
 from hora.errors import UsageError
+from hora.membership.size_options import size_options
 from hora.process_sets import ProcessSet
 from hora.torch.elastic.state.entries import (
     Entry,
@@ -174,7 +175,7 @@ class DistributedOptimizerEntry(OptimizerEntry):
         if extra["ranks"][-1] >= runtime.size():
             raise UsageError(
                 f"the optimizer trains on ranks {extra['ranks']}, but the group has only "
-                f"{runtime.size()} ranks. Set --min-np to the full size"
+                f"{runtime.size()} ranks. Set {size_options().minimum} to the full size"
             )
         return ProcessSet(extra["ranks"])
 

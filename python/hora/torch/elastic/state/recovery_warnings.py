@@ -27,7 +27,8 @@ WARNINGS = {
         "the commit was made within a pass of a DataLoader whose position is not in the state. "
         "Unless the script skips the batches that it has read, samples are now repeated or "
         "skipped. Put an ElasticSampler, a DistributedDataLoader, a StatefulDataLoader or the "
-        "result of wrap_loader in the state, or commit only between passes"
+        "result of wrap_loader in the state, or commit only between passes. Of these loaders, "
+        "data_parallel supports only StatefulDataLoader"
     ),
 }
 

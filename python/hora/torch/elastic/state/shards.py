@@ -19,6 +19,7 @@ from torch.utils.weak import TensorWeakRef
 from hora.data import DistributedSampler
 from hora.data.elastic_sampler import size_and_rank
 from hora.errors import UsageError
+from hora.membership.size_options import size_options
 from hora.torch.operations.gather_scatter import allgather, alltoall
 
 __all__ = ["Shards"]
@@ -194,7 +195,9 @@ class Shards:
 
 def _shards_of(count: int, size: int, rank: int) -> range:
     if size > count:
-        raise UsageError(f"{count} shards are too few for {size} ranks. Pass --max-np {count}")
+        raise UsageError(
+            f"{count} shards are too few for {size} ranks. Set {size_options().maximum} to {count}"
+        )
     return range(count * rank // size, count * (rank + 1) // size)
 
 

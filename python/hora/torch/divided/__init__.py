@@ -1,0 +1,1 @@
+"""``hvd.data_parallel``, which divides the call of a model among the ranks."""

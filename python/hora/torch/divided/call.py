@@ -1,0 +1,314 @@
+"""One divided call on one rank, from the division of its arguments to its joined results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.autograd import forward_ad
+
+from hora import _core, runtime
+from hora.errors import HoraError, MismatchError, UsageError
+from hora.process_sets import global_process_set
+from hora.torch.divided import reports
+from hora.torch.divided.arguments import Arguments
+from hora.torch.divided.backward import watch_backward_passes
+from hora.torch.divided.call_counts import call_counts
+from hora.torch.divided.crossings import Exit, Owner
+from hora.torch.divided.division import Division, divide_by_count, divide_by_length
+from hora.torch.divided.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
+from hora.torch.divided.fingerprints import fingerprints_of, text_digest
+from hora.torch.divided.generators import OwnGenerators
+from hora.torch.divided.join import Join
+from hora.torch.divided.leaves import has_leaves
+from hora.torch.divided.model_state import buffer_check, reject_batch_norm
+from hora.torch.divided.options import Options, Signature
+from hora.torch.divided.results import Context, result_of, version_of
+from hora.torch.divided.scope import Span, enclosing_span, next_node_number, this_thread
+from hora.torch.divided.selection import select_rows
+from hora.torch.divided.speeds import NO_REPORT, Speeds, current_speeds
+from hora.torch.divided.ties import Ties
+from hora.torch.divided.unjoined import PendingTotal
+from hora.torch.parts.containers import flatten, path_text, replace
+from hora.torch.parts.part import Part
+from hora.torch.parts.results import BatchResults, Select
+from hora.torch.parts.sums import combine_pieces, reduce
+from hora.torch_patches.dynamo import never_compile
+
+_END = "the end of the function"
+_NO_PART = Part((), (), 0, 0, is_equal=True, positions=())
+
+
+class Function(NamedTuple):
+    """What the calls of one divided function share."""
+
+    name: str  # the prefix of the operations
+    options: Options
+    signature: Signature
+    modules: Sequence[nn.Module]  # the module, if the function is one
+
+
+@never_compile
+def start_call(function: Function) -> Call | None:
+    """Returns a new call, or None if the function runs undivided."""
+    if not runtime.is_initialized() or enclosing_span() is not None:
+        return None
+    if torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0:
+        return None  # the collectives would drop the tangents or the batch dimensions
+    call_counts.with_grad += torch.is_grad_enabled()
+    return None if runtime.size() == 1 and function.options.mask is None else Call(function)
+
+
+class Call:
+    """Call ``enter``, run the function on each piece, call ``leave``, and then ``join``.
+
+    After an error before ``join``, call ``fail``. Only the calling thread may use the object.
+    """
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._rank, self._ranks = runtime.rank(), runtime.size()
+        self._owner = Owner(function.name)
+        self.span = Span(next_node_number(), 0, has_rows=True)
+        self.graph_task = torch._C._current_graph_task_id()
+        self._inside = ExitStack()
+        self._collectives = 0
+        self._described: dict[str, str] | None = None  # the arguments
+        self._part = _NO_PART
+        self._equal = EqualValues()
+        self._ties = Ties()
+        self._totals: list[tuple[Any, int | None]] = []
+        self._generators: OwnGenerators | None = None
+        self._used_generators = 0
+        self._speeds: Speeds | None = None
+        self._speed_report = NO_REPORT
+        self._has_reported = False  # the ranks have exchanged their reports
+        self._failure: Exception | None = None  # the error that they have agreed on
+
+    # --- the stages ------------------------------------------------------------------------------
+
+    @never_compile
+    def enter(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> list[tuple[list[Any], dict[str, Any]]]:
+        """Returns the positional and keyword arguments of each of this rank's pieces."""
+        function = self._function
+        watch_backward_passes(self._owner)
+        self._arguments = arguments = Arguments(function.options, function.signature, args, kwargs)
+        self._described = arguments.describe()
+        late_checks.run()
+        self._division = self._divide(arguments)
+        self._part = self._division.part
+        self.span = self.span._replace(has_rows=bool(self._part.size))
+        given = (each.value for each in arguments.leaves if isinstance(each.value, nn.Module))
+        self._modules = [*function.modules, *given]
+        this_thread.call = self
+        self._inside.callback(self._close_span)
+        own = select_rows(arguments.leaves, self._division, self._owner, self._ties)
+        pieces = list(arguments.pieces(self._division, own))
+        if function.options.mask is not None:
+            reject_batch_norm(self._modules, self._inside)
+        if self._ranks > 1:
+            self._fingerprint(arguments)
+            self._generators = OwnGenerators(self._rank)
+            self._inside.callback(self._restore_generators)
+        return pieces
+
+    @never_compile
+    def leave(self, outputs: list[Any]) -> None:
+        """Prepares the results of the pieces for ``join``."""
+        if self._failure is not None:  # the function has caught it
+            raise self._failure
+        self._template = outputs[0]
+        pieces = [flatten(each, has_leaves) for each in outputs]
+        self._paths = [path for path, _ in pieces[0]]
+        if (
+            len(pieces) > 1
+            and len({tuple(path_text("", path) for path, _ in each) for each in pieces}) > 1
+        ):
+            raise UsageError(
+                "data_parallel: the function has returned other fields for different rows. Return "
+                "the same fields for all rows, or a list with one item per row as "
+                "hvd.Samples(items)"
+            )
+        columns = [[each[index][1] for each in pieces] for index in range(len(self._paths))]
+        columns = list(map(self._with_totals, columns))
+        batch = self.next_collective(_END, is_last=True)
+        options, width = self._function.options, self._arguments.width
+        context = Context(options, self._division, width, batch, self._totals)
+        results = [result_of(context, *each) for each in zip(self._paths, columns, strict=True)]
+        self._inside.close()
+        if self._ranks > 1:
+            buffer_check.add_to(self._equal, self._modules, self._owner.number)
+        self._join = Join(context, self._owner, self._ties, self._equal)
+        self._join.prepare(self._paths, results, self.span.first)
+
+    @never_compile
+    def join(self) -> Any:
+        """Returns the result of the whole batch. Collective."""
+        try:
+            used, seconds, loads = self._join.exchange([self._used_generators, *self._speed_report])
+            if self._generators is not None:
+                self._generators.advance(set(map(int, used)))
+            if self._speeds is not None:
+                self._speeds.record(seconds, loads)
+            return replace(self._template, zip(self._paths, self._join.results(), strict=True))
+        finally:
+            self._release()
+
+    @never_compile
+    def fail(self, error: BaseException) -> None:
+        """Makes all ranks raise. Returns if this rank raises ``error``. Collective."""
+        self._inside.close()
+        is_engine_failure = isinstance(error, HoraError) and not isinstance(
+            error, (UsageError, MismatchError)
+        )
+        try:
+            if self._has_reported or is_engine_failure or not isinstance(error, Exception):
+                return
+            if not isinstance(error, HoraError) and self._part.total:
+                note = reports.describe_part(self._arguments, self._part, self._rank)
+                reports.add_note(error, note)
+            self.next_collective("an error").interrupt()
+            agreed = reports.error_of(self._exchange_reports("an error", None, error), error)
+        finally:
+            self._release()
+        if agreed is not None and agreed is not error:
+            raise agreed
+        del agreed  # a reference cycle would keep the activations alive
+
+    # --- the collectives inside the function -----------------------------------------------------
+
+    def next_collective(self, call: str, *, is_last: bool = False) -> BatchResults:
+        """Returns the call's next collective, which an error on another rank interrupts.
+
+        Its name is used up only when it starts, because this rank may fail before that.
+        """
+        if self._failure is not None:
+            raise self._failure
+
+        def gather_descriptions(own: Any) -> list[Any]:
+            all_reports = self._exchange_reports(call, own, None)
+            self._failure = reports.error_of(all_reports, None)
+            if self._failure is not None:
+                raise self._failure from None
+            return [each.description for each in all_reports]
+
+        operation = f"{self._function.name}.{self._collectives}"
+        attach = None if is_last else self._attach_total
+        return BatchResults(
+            operation, call, global_process_set, self._part, attach, gather_descriptions
+        )
+
+    def count_collective(self) -> None:
+        """Records that the result of ``next_collective`` has completed on all ranks."""
+        self._collectives += 1
+
+    def total(self, call: str, value: Any, count: Any) -> Any:
+        """Returns the result of ``batch_mean`` or ``batch_sum`` for one value."""
+        if self._function.options.may_have_pieces:
+            return PendingTotal(call, value, count)
+        return self._reduce(call, [value], [count])
+
+    def _reduce(self, call: str, values: Sequence[Any], counts: Sequence[Any]) -> Any:
+        batch = self.next_collective(call)
+        try:
+            result = reduce(batch, *combine_pieces(batch, values, counts))
+        except MismatchError as error:
+            self._failure = error
+            raise
+        self.count_collective()
+        self._totals.append((result, version_of(result)))
+        return result
+
+    def _with_totals(self, values: list[Any]) -> list[Any]:
+        """Combines a leaf if it is a pending total. Collective in that case."""
+        if not all(isinstance(each, PendingTotal) for each in values):
+            return values
+        calls, terms, counts = zip(*(each.term for each in values), strict=True)
+        return [self._reduce(calls[0], terms, counts)]
+
+    def _attach_total(
+        self, values: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], select: Select
+    ) -> list[torch.Tensor]:
+        factor = self._ranks if self._part.size else 0
+        crossing = Exit(self._owner, select, factor, is_total=True)
+        outputs, token = crossing.attach(values, sources)
+        self._ties.add_total(crossing, token, sources)
+        return outputs
+
+    def _exchange_reports(
+        self, place: str, description: Any, error: Exception | None
+    ) -> list[reports.Report]:
+        self._has_reported = True
+        late_checks.clear()
+        described = None if error is None else reports.describe_error(error)
+        own = reports.Report(self._described, place, description, described)
+        return reports.exchange_reports(self._function.name, own)
+
+    # --- the arguments ---------------------------------------------------------------------------
+
+    def _divide(self, arguments: Arguments) -> Division:
+        options, total = self._function.options, arguments.count_rows()
+        device = arguments.device()
+        if device.type == "cpu" and (chosen := _core.chosen_device()) is not None:
+            device = torch.device("cuda", chosen)
+        shares = self._shares(device)
+        lengths = arguments.lengths(total) if total else None
+        if lengths is None:
+            division = divide_by_count(total, self._rank, self._ranks, shares)
+        else:
+            pieces = options.pieces or (1 if device.type == "cuda" else None)
+            shares = shares or [1.0] * self._ranks
+            may_split = options.may_have_pieces
+            division = divide_by_length(
+                lengths, arguments.width, self._rank, shares, pieces, may_split=may_split
+            )
+        if self._speeds is not None:
+            self._speeds.add_load(division.load)
+        return division
+
+    def _shares(self, device: torch.device) -> Sequence[float] | None:
+        shares = self._function.options.shares
+        if isinstance(shares, str):
+            speeds = current_speeds()
+            if self.graph_task < 0:  # a recomputation belongs to the lap of the original call
+                self._speeds, self._speed_report = speeds, speeds.start_call(device)
+            return speeds.shares if len(set(speeds.shares)) > 1 else None
+        _core.report_fixed_shares()
+        if shares is not None and self._ranks > 1 and len(shares) != self._ranks:
+            raise UsageError(
+                f"data_parallel: shares has {len(shares)} numbers, but the job has {self._ranks} "
+                'ranks. Pass one number per rank, or "auto"'
+            )
+        return shares if self._ranks > 1 else None
+
+    def _fingerprint(self, arguments: Arguments) -> None:
+        assert self._described is not None
+        for leaf, (name, text) in zip(arguments.leaves, self._described.items(), strict=False):
+            if name == "self":  # it may hold a whole dataset, or the records of one rank
+                continue
+            offset = text_digest(text)
+            for each in fingerprints_of(leaf.value):
+                self._equal.add(f"the argument {name}", ARGUMENT_REMEDY, each + offset)
+        remedy = "Pass the same mask, pieces and shares on all ranks"
+        self._equal.add("the division", remedy, text_digest(repr(self._division.sizes)))
+
+    # --- the end ---------------------------------------------------------------------------------
+
+    def _restore_generators(self) -> None:
+        assert self._generators is not None
+        self._used_generators = self._generators.restore()
+
+    def _close_span(self) -> None:
+        this_thread.call = None
+        this_thread.spans.add(self.span._replace(end=next_node_number()))
+        # Autocast would otherwise give the script a copy of a parameter from inside the call.
+        torch.clear_autocast_cache()
+
+    def _release(self) -> None:
+        """Drops all references, because the nodes of the totals refer to this object."""
+        vars(self).clear()

@@ -1,0 +1,131 @@
+"""Gives each rank its own random numbers inside a divided call.
+
+The seeds are a function of the script's generators and of the rank, so they need no state of their
+own. A recomputation of the call, which restores the generators, thus draws the same numbers.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import operator
+import random
+import zlib
+from collections.abc import Collection
+from typing import Any, Protocol
+
+import numpy
+import torch
+
+_SEED_LIMIT = 1 << 32
+_TWISTER_WORDS = 625  # the key, and the position in it
+_RANK_STEP = 0x9E3779B1  # odd, so that the seeds of all ranks differ
+
+
+class _Replacement(Protocol):
+    """Replaces the state of one global generator, from its construction until ``restore``."""
+
+    def restore(self) -> bool:
+        """Restores the script's state, and returns whether the call has drawn a number."""
+
+    def advance(self) -> None:
+        """Draws from the script's state, so that the next call gets another seed."""
+
+
+class OwnGenerators:
+    """Seeds the global generators for this rank, from its construction until ``restore``."""
+
+    def __init__(self, rank: int) -> None:
+        offset = rank * _RANK_STEP
+        self._generators: list[_Replacement] = [
+            _Python(offset),
+            _NumPy(offset),
+            _Torch(torch.default_generator, offset),
+        ]
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            gpu = torch.cuda.default_generators[torch.cuda.current_device()]
+            self._generators.append(_Torch(gpu, offset))
+
+    def restore(self) -> int:
+        """Restores the script's states. Returns one bit for each generator that has been used."""
+        return sum(each.restore() << index for index, each in enumerate(self._generators))
+
+    def advance(self, used_by_rank: Collection[int]) -> None:
+        """Advances each generator that any rank has used, given all results of ``restore``."""
+        used = functools.reduce(operator.or_, used_by_rank)
+        for index, each in enumerate(self._generators):
+            if used >> index & 1:
+                each.advance()
+
+
+class _Torch:
+    def __init__(self, generator: torch.Generator, offset: int) -> None:
+        self._generator = generator
+        self._shared = generator.get_state()
+        generator.manual_seed((zlib.crc32(self._shared.numpy().data) + offset) % _SEED_LIMIT)
+        self._own = generator.get_state().numpy().tobytes()
+
+    def restore(self) -> bool:
+        has_drawn = self._generator.get_state().numpy().tobytes() != self._own
+        self._generator.set_state(self._shared)
+        return has_drawn
+
+    def advance(self) -> None:
+        torch.empty((), device=self._generator.device).random_(generator=self._generator)
+
+
+class _Python:
+    def __init__(self, offset: int) -> None:
+        self._shared = random.getstate()
+        self._seed = (random.getrandbits(32) + offset) % _SEED_LIMIT
+        random.seed(self._seed)
+
+    def restore(self) -> bool:
+        following = random.random()  # a comparison of the states would take longer
+        random.seed(self._seed)
+        has_drawn = random.random() != following
+        random.setstate(self._shared)
+        return has_drawn
+
+    def advance(self) -> None:
+        random.getrandbits(32)
+
+
+class _NumPy:
+    """Copies the memory of the Mersenne Twister, because ``get_state`` takes 30 µs."""
+
+    def __init__(self, offset: int) -> None:
+        generator = numpy.random.get_bit_generator()  # type: ignore[attr-defined,unused-ignore]
+        self._memory = memory = _memory_of(generator)
+        self._shared = bytes(memory)
+        self._state: Any = None
+        # The generator keeps the second of two normal numbers outside that memory.
+        normal = numpy.random.standard_normal() if memory else None
+        if normal is None or bytes(memory) == self._shared:
+            self._state = numpy.random.get_state(legacy=False)
+            if normal is not None:
+                self._state |= {"has_gauss": 1, "gauss": normal}
+        self._seed = (int(numpy.random.random_sample() * _SEED_LIMIT) + offset) % _SEED_LIMIT
+        numpy.random.seed(self._seed)
+
+    def restore(self) -> bool:
+        following = numpy.random.random_sample()
+        numpy.random.seed(self._seed)  # also drops the second normal number
+        has_drawn = numpy.random.random_sample() != following
+        if self._state is None:
+            self._memory[:] = self._shared
+        else:
+            numpy.random.set_state(self._state)
+        return has_drawn
+
+    def advance(self) -> None:
+        numpy.random.random_sample()
+
+
+@functools.lru_cache(maxsize=1)  # also keeps the generator alive
+def _memory_of(generator: Any) -> memoryview:
+    """Returns the state of a Mersenne Twister, or no bytes for another generator."""
+    if type(generator) is not numpy.random.MT19937:
+        return memoryview(b"")
+    state = (ctypes.c_uint32 * _TWISTER_WORDS).from_address(generator.ctypes.state_address)
+    return memoryview(state).cast("B")

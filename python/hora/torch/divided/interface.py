@@ -1,0 +1,143 @@
+"""``data_parallel``. Pickles of divided modules refer to that function by name."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, TypeVar, overload
+
+from torch import nn
+
+from hora.errors import UsageError
+from hora.torch.divided.call import Function, start_call
+from hora.torch.divided.module import DividedContainer, DividedModule
+from hora.torch.divided.options import Dims, Names, Options, Shares, Signature
+from hora.torch_patches.dynamo import never_compile_frame
+
+__all__ = ["data_parallel"]
+
+Divided = TypeVar("Divided", bound=Callable[..., Any])
+
+
+@overload
+def data_parallel(
+    function: Divided,
+    *,
+    in_dims: Dims = ...,
+    out_dims: Dims = ...,
+    mask: str | Callable[..., Any] | None = ...,
+    padded: Names = ...,
+    padded_results: Names | bool = ...,
+    pieces: int | None = ...,
+    shares: Shares | None = ...,
+) -> Divided: ...
+@overload
+def data_parallel(
+    *,
+    in_dims: Dims = ...,
+    out_dims: Dims = ...,
+    mask: str | Callable[..., Any] | None = ...,
+    padded: Names = ...,
+    padded_results: Names | bool = ...,
+    pieces: int | None = ...,
+    shares: Shares | None = ...,
+) -> Callable[[Divided], Divided]: ...
+def data_parallel(
+    function: Any = None,
+    *,
+    in_dims: Dims = 0,
+    out_dims: Dims = 0,
+    mask: str | Callable[..., Any] | None = None,
+    padded: Names = (),
+    padded_results: Names | bool = False,
+    pieces: int | None = None,
+    shares: Shares | None = None,
+) -> Any:
+    """Returns a module or function whose call divides the rows of its arguments among the ranks.
+
+    Every rank passes the whole batch, and gets what the undivided call would return. ``backward()``
+    and ``torch.autograd.grad`` give the gradients of one process, if ``wrap_optimizer`` has wrapped
+    each optimizer. The function must treat its rows independently, take them as arguments, and
+    return all that the script uses. It combines rows with ``batch_mean`` and ``batch_sum``.
+
+    The call is collective. Inside it, each rank draws its own random numbers from PyTorch, NumPy
+    and ``random``. If the function raises on one rank, all ranks raise. The function runs undivided
+    before ``init()``, inside another divided call, and under the transforms of ``torch.func`` or
+    forward-mode differentiation.
+
+    The result for a module has the attributes and the ``state_dict`` keys of the original. Its
+    attribute ``module`` and its other methods run undivided. Without ``function``, the result is a
+    decorator.
+
+    Lists, tuples, mappings, namedtuples and dataclasses are containers, whose tensors and NumPy
+    arrays are divided and joined. A result that cannot be joined, such as a cache or a loss that
+    differs between the ranks, raises when the script uses it.
+
+    Args:
+        function: A module, or any other callable.
+        in_dims: The dimension of the rows in the arguments, or None for an argument without rows.
+            A tuple has one item for each positional parameter. A dict has items for the names of
+            parameters, keys or fields, and all others have the dimension 0. Both may be nested.
+        out_dims: The same for the results. A result with None must be equal on all ranks.
+        mask: The name of the argument that is nonzero for real positions, or a function of the
+            arguments that returns such a mask of shape ``[rows, positions]`` or the rows' lengths.
+            It states that padding does not change a row's result. hora then sorts the rows by
+            length, removes surplus padding on the right, and gives the ranks equal costs.
+        padded: The names of the other arguments with one value per position. The positions are
+            the first dimension besides the rows. A dict gives another dimension for each name.
+        padded_results: The same for the results, which are padded again with zeros. A tuple's items
+            have their index as a name, and True names all results.
+        pieces: The most calls of the function on each rank, each with rows of similar lengths. By
+            default, their cost decides on CPUs, and a GPU gets one piece.
+        shares: The proportions of the ranks' parts, as one number per rank. ``"auto"`` derives them
+            from each rank's own time in a training step, up to twice the equal share.
+
+    Raises:
+        UsageError: An option is invalid. A call raises it if its arguments have different numbers
+            of rows, or if a result does not have the rows of its part.
+        MismatchError: In a call, the ranks' arguments or persistent buffers differ.
+    """
+    options = Options(in_dims, out_dims, mask, padded, padded_results, pieces, shares)
+    options.check()
+    rebuild = functools.partial(data_parallel, **options._asdict())
+    if function is None:
+        return rebuild
+    if not callable(function):
+        raise UsageError(
+            f"data_parallel: the first argument is a {type(function).__name__}. Pass the model, or "
+            "a function of the batch"
+        )
+    if not isinstance(function, nn.Module):
+        return _divide(options, [], function)
+    module = function.module if isinstance(function, DividedModule) else function
+    assert isinstance(module, nn.Module)
+    kind = DividedContainer if hasattr(module, "__getitem__") else DividedModule
+    return kind(module, functools.partial(_divide, options, [module]), rebuild)
+
+
+def _divide(
+    options: Options, modules: list[nn.Module], function: Callable[..., Any]
+) -> Callable[..., Any]:
+    is_module = isinstance(function, nn.Module)
+    original: Any = getattr(function, "_orig_mod", function)  # torch.compile hides the signature
+    name = type(original).__name__ if is_module else getattr(function, "__name__", "function")
+    signature = Signature.of(original.forward if is_module else function)
+    shared = Function(f"data_parallel.{name}", options, signature, modules)
+
+    @never_compile_frame
+    def divided(*args: Any, **kwargs: Any) -> Any:
+        call = start_call(shared)
+        if call is None:
+            return function(*args, **kwargs)
+        try:
+            outputs = []
+            for own_args, own_kwargs in call.enter(args, kwargs):
+                outputs.append(function(*own_args, **own_kwargs))
+            call.leave(outputs)
+        except BaseException as error:
+            call.fail(error)
+            raise
+        return call.join()
+
+    # The attributes of a compiled function would let torch.compile bypass the division.
+    return divided if is_module else functools.update_wrapper(divided, function, updated=())

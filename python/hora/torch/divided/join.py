@@ -1,0 +1,174 @@
+"""The collective at the end of a divided call, which carries the results and all checks."""
+
+from __future__ import annotations
+
+import zlib
+from array import array
+from collections.abc import Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Any, NoReturn
+
+import torch
+
+from hora.errors import MismatchError
+from hora.torch.divided import embeddings, reports
+from hora.torch.divided.crossings import Captured, Exit, Owner
+from hora.torch.divided.equal_values import EqualValues
+from hora.torch.divided.fingerprints import text_digest
+from hora.torch.divided.local_gradients import fingerprint_of_trained
+from hora.torch.divided.reach import Reach
+from hora.torch.divided.results import Context, Received, Result
+from hora.torch.divided.ties import Ties, lacks_parameter, parameter_token
+from hora.torch.parts.containers import Path, path_text
+from hora.torch.parts.results import Select
+from hora.torch.parts.rows import GatheredRows, gather_rows
+
+Column = Sequence[float]  # one number from each rank
+
+_SHAPE_REMEDY = (
+    "All ranks must return the same fields, with the same shapes apart from the rows. If the "
+    "function pads to the longest row of its part, pad to the length of the batch instead, or "
+    "return hvd.Samples(rows). squeeze() also removes the rows' dimension of a part with one row, "
+    "so name the dimensions to remove, as in squeeze(-1)"
+)
+
+
+class Join:
+    """Call ``prepare``, ``exchange`` and ``results``, in this order.
+
+    Each rank sends one row of numbers, its *header*, with the results.
+    """
+
+    def __init__(self, context: Context, owner: Owner, ties: Ties, equal: EqualValues) -> None:
+        self._batch = context.batch
+        self._division = context.division
+        self._owner = owner
+        self._ties = ties
+        self._equal = equal
+
+    def prepare(self, paths: Sequence[Path], results: Sequence[Result], first_node: int) -> None:
+        """Computes what this rank sends. Does not communicate."""
+        self._names = [path_text("result", each) for each in paths]
+        self._results = results
+        self._reach = reach = Reach(self._owner, first_node)
+        groups = [*(each.sources for each in results), *self._ties.total_sources]
+        self._masks = self._ties.encode(list(map(reach.mask_of, groups)))
+        # The gradient of a list of samples may omit the first piece.
+        has_lists = any(each.objects is not None and each.sources for each in results)
+        if len(self._division.pieces) > 1 and not has_lists:
+            embeddings.share_dense_gradients(reach.nodes_of_type(embeddings.NODE_TYPE))
+        earlier = sorted((each.owner.number, each.index) for each in reach.earlier)
+        self._captured = [
+            reach.has_others,
+            text_digest(repr(earlier)),
+            *fingerprint_of_trained(reach.leaves, self._owner.number),
+        ]
+
+    def exchange(self, further: Sequence[float]) -> Sequence[Column]:
+        """Exchanges the results, and runs the checks. Returns the ranks' ``further`` numbers."""
+        results, equal = self._results, self._equal
+        digests = [each.digest for each in results]
+        sections = [further, self._captured, equal.on_host, digests, self._masks]
+        header = array("d", chain.from_iterable(sections))
+        tensors = [each.rows for each in results if each.rows is not None]
+        # With the dtype of the results, nothing needs a conversion to bytes.
+        dtypes = (each.dtype for each in tensors if each.is_cpu and each.is_floating_point())
+        tensors.insert(0, torch.frombuffer(header, dtype=next(dtypes, torch.uint8)))
+        if (gpu_row := equal.gpu_row()) is not None:
+            tensors.append(gpu_row)
+        objects = [each.objects for each in results if each.objects is not None]
+        layout = self._names, [each.layout for each in results], equal.subjects(), len(header)
+        try:
+            rows = iter(
+                gather_rows(self._batch, tensors, objects, zlib.crc32(repr(layout).encode()))
+            )
+        except MismatchError as error:
+            self._explain(error)
+        headers = next(rows).whole.view(torch.float64).tolist()
+        length = len(header)
+        columns = iter([headers[index::length] for index in range(length)])
+        gathered, captured, prints, self._digests, masks = [
+            list(islice(columns, len(each))) for each in sections
+        ]
+        self._rows: list[GatheredRows | None] = [
+            None if each.rows is None else next(rows) for each in results
+        ]
+        try:
+            equal.check_on_host(prints)
+        except MismatchError as error:
+            self._explain(error, has_cause=True)
+        if gpu_row is not None:
+            equal.check_later(next(rows).whole)
+        if any(x.has_error(y) for x, y in zip(results, self._digests, strict=True)):
+            self._explain(MismatchError("data_parallel: the shapes of the results differ"))
+        self._adopt_captured(*captured)
+        self._masks_by_rank = self._ties.decode(masks)
+        return gathered
+
+    def results(self) -> list[Any]:
+        """Returns the joined results. Collective if a result is a constant on some ranks."""
+        sizes, masks = self._division.sizes, self._masks_by_rank
+        ranks, contributors = len(sizes), len(sizes) - sizes.count(0)
+        are_equal = [each.is_whole and contributors == ranks for each in self._results]
+        joined = []
+        for index, tokens in enumerate(self._ties.resolve(masks, are_equal)):
+            result, attach = self._results[index], None
+            if tokens is not None:
+                if lacks_parameter(masks[index]):
+                    name = f"{self._batch.operation}.parameter"
+                    tokens.extend(parameter_token(name, result.sources))
+                factor = ranks / (contributors if result.is_whole else 1) if contributors else 0
+                attach = partial(self._attach, factor if self._batch.part.size else 0, tokens)
+            joined.append(result.joined(Received(self._rows[index], self._digests[index], attach)))
+        return joined
+
+    def _attach(
+        self,
+        factor: float,
+        tokens: Sequence[torch.Tensor],
+        values: Sequence[torch.Tensor],
+        sources: Sequence[torch.Tensor],
+        select: Select,
+    ) -> list[torch.Tensor]:
+        return Exit(self._owner, select, factor).attach(values, sources, tokens)[0]
+
+    def _adopt_captured(
+        self, has_others: Column, earlier: Column, identifiers: Column, values: Column
+    ) -> None:
+        """Checks the values that the function has read without getting them as arguments."""
+        if len(set(earlier)) > 1:
+            raise MismatchError(
+                "data_parallel: the function uses the result of an earlier divided call on some "
+                "ranks only, and has not got it as an argument. Pass it as an argument, with the "
+                "item None in in_dims if every part needs all of its rows"
+            )
+        if len(set(identifiers)) == 1 and max(values) - min(values) >= 1:
+            raise MismatchError(
+                "data_parallel: a trainable tensor that the function reads differs between the "
+                "ranks, because no wrapped optimizer averages its gradient. Write optimizer = "
+                "hvd.wrap_optimizer(optimizer, model). If the script updates a model without an "
+                "optimizer, write optimizer = hvd.wrap_optimizer(torch.optim.SGD("
+                "model.parameters()), model), and do not call step(). If it updates a single "
+                "tensor, pass it as an argument with the item None in in_dims"
+            )
+        for crossing in self._reach.earlier:
+            if isinstance(crossing, Exit):
+                crossing.averages = True
+        self._owner.captured = Captured(self._reach.leaves, any(has_others))
+
+    def _explain(self, error: MismatchError, *, has_cause: bool = False) -> NoReturn:
+        """Raises the error of another rank, or one that describes the results. Collective."""
+        own = {
+            name: f"{each.layout} and {each.shape}" if each.shape else each.layout
+            for name, each in zip(self._names, self._results, strict=True)
+        }
+        own |= dict.fromkeys(self._equal.subjects(), "present")
+        assert self._batch.gather_descriptions is not None
+        described = list(enumerate(self._batch.gather_descriptions(own)))
+        if has_cause or (difference := reports.first_difference(described)) is None:
+            raise error
+        name, text, ranks = difference
+        raise MismatchError(
+            f"data_parallel: {name} is {text}. {_SHAPE_REMEDY}", ranks=ranks
+        ) from None

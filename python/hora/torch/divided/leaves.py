@@ -1,0 +1,49 @@
+"""The values that a divided call handles as a whole: everything but containers."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import numpy
+import torch
+
+from hora.torch.parts.containers import is_container, is_namedtuple
+
+T = TypeVar("T")
+
+ARRAYS = torch.Tensor, numpy.ndarray
+_PLAIN = frozenset({bool, int, float, str, bytes})
+
+
+class Samples(list[T]):
+    """A list with one item per row, which ``data_parallel`` divides and joins.
+
+    Any other list is a container, so each of its tensors would be divided. Use this class for
+    images of different sizes, the targets of a detector, graphs or texts:
+
+        losses = divided_model(hvd.Samples(images), hvd.Samples(targets))
+
+    The function gets a ``Samples`` with its part. It may also return one, with one item for each of
+    its rows. The tensors inside those items keep their gradient.
+    """
+
+
+def has_leaves(value: Any) -> bool:
+    """Returns whether a divided call takes ``value`` apart."""
+    if not is_container(value) or isinstance(value, Samples):
+        return False
+    if isinstance(value, (list, tuple)) and value and not is_namedtuple(value):
+        return not _PLAIN.issuperset(map(type, value))  # a long list of numbers is one leaf
+    return True
+
+
+def describe(value: Any) -> str:
+    """Returns how messages refer to the type and the size of a leaf."""
+    if isinstance(value, torch.Tensor):
+        grad = " with a gradient" if value.requires_grad else ""
+        return f"{value.dtype} of shape {list(value.shape)} on {value.device.type}{grad}"
+    if isinstance(value, numpy.ndarray):
+        return f"an array of {value.dtype} of shape {list(value.shape)}"
+    if isinstance(value, Samples):
+        return f"{len(value)} samples"
+    return "None" if value is None else f"a value of type {type(value).__name__}"

@@ -1,0 +1,127 @@
+"""Makes all ranks raise the same error in a divided call.
+
+A rank that fails interrupts the collective in which the others wait next. After any mismatch, all
+ranks exchange reports, from which each derives the same error.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from hora._internal.message_text import ranks_text
+from hora.errors import MismatchError
+from hora.frameworks.objects import may_pickle
+from hora.torch.divided.arguments import Arguments
+from hora.torch.divided.equal_values import ARGUMENT_REMEDY
+from hora.torch.objects import allgather_object
+from hora.torch.parts.part import Part
+
+
+class Report(NamedTuple):
+    """The state of one rank. It consists of plain data, except for a pickled error."""
+
+    arguments: dict[str, str] | None  # their descriptions, if the rank has got that far
+    place: str  # the collective that the rank has reached
+    description: Any  # of its values in that collective
+    error: tuple[list[tuple[str, str]], str, bytes | None] | None = None  # see describe_error
+
+
+def describe_error(error: Exception) -> tuple[list[tuple[str, str]], str, bytes | None]:
+    """Returns the names of the error's classes, its message, and its pickle if it has one."""
+    pickled = None
+    if may_pickle(None):
+        with suppress(Exception):  # the classes and the message suffice
+            pickled = pickle.dumps(error)
+    return [(x.__module__, x.__qualname__) for x in type(error).__mro__], str(error), pickled
+
+
+def exchange_reports(name: str, own: Report) -> list[Report]:
+    """Returns the reports of all ranks. Collective."""
+    return [Report(*each) for each in allgather_object(tuple(own), f"{name}.reports")]
+
+
+def error_of(reports: Sequence[Report], own: Exception | None) -> Exception | None:
+    """Returns the error that all ranks raise, which may be ``own``. None if the reports agree."""
+    described = [(rank, x.arguments) for rank, x in enumerate(reports) if x.arguments is not None]
+    if (difference := first_difference(described)) is not None:
+        name, text, ranks = difference
+        message = f"data_parallel: the argument {name} is {text}. {ARGUMENT_REMEDY}"
+        return MismatchError(message, ranks=ranks)
+    failures = {rank: each.error for rank, each in enumerate(reports) if each.error is not None}
+    if failures:
+        classes, message, pickled = next(iter(failures.values()))
+        is_alike = own is not None and describe_error(own)[0] == classes
+        error = own if own is not None and is_alike else _restore(classes, message, pickled)
+        if len(failures) < len(reports):
+            add_note(error, f"hora: the divided call has raised on {ranks_text(failures)}")
+        return error
+    for rank, other in enumerate(reports):
+        if other.place != reports[0].place:
+            return MismatchError(
+                f"data_parallel: rank 0 has reached {reports[0].place}, but rank {rank} has "
+                f"reached {other.place}. All ranks must make the same calls of batch_mean, "
+                "batch_sum and SyncBatchNorm, whatever their rows. For a part without terms, pass "
+                "the count 0",
+                ranks=(0, rank),
+            )
+    return None
+
+
+def first_difference(
+    described: Sequence[tuple[int, dict[str, str]]],
+) -> tuple[str, str, tuple[int, int]] | None:
+    """Returns a name whose descriptions differ, a text with both, and the two ranks."""
+    for rank, other in described[1:]:
+        first_rank, first = described[0]
+        for name in first | other:
+            one, another = first.get(name, "missing"), other.get(name, "missing")
+            if one != another:
+                text = f"{one} on rank {first_rank}, but {another} on rank {rank}"
+                return name, text, (first_rank, rank)
+    return None
+
+
+def describe_part(arguments: Arguments, part: Part, rank: int) -> str:
+    """Returns the note for an error of the function, which the division may have caused."""
+    divided = ", ".join(each.name for each in arguments.leaves[:8] if each.dim is not None)
+    note = (
+        f"hora: data_parallel has passed {len(part.keys)} of {part.total} rows of "
+        f"{divided} to the function on rank {rank}. "
+    )
+    if len(part.keys) == 1:
+        note += (
+            "BatchNorm1d cannot train on one row, unless the script calls "
+            "hvd.convert_sync_batchnorm(model). "
+        )
+    if names := ", ".join(arguments.not_trimmed()):
+        note += (
+            f"It has not removed the padding of {names}. Add each argument with one value per "
+            "position to padded. "
+        )
+    return note + (
+        "The function must get all rows through its arguments, and must not assume a batch "
+        "size, or that its longest row fills the padded width. See in_dims and hvd.Samples. "
+        "For a single sample without a dimension of rows, call model.module"
+    )
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Adds a line to the error's traceback, which Python shows from 3.11."""
+    vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]
+
+
+def _restore(classes: list[tuple[str, str]], message: str, pickled: bytes | None) -> Exception:
+    """Returns an error that the script's handlers catch, as they do the original."""
+    if pickled is not None:
+        with suppress(Exception):  # the constructor may need other arguments
+            error: Exception = pickle.loads(pickled)
+            return error
+    found = (getattr(sys.modules.get(module), name, None) for module, name in classes)
+    kind = next(x for x in found if isinstance(x, type) and issubclass(x, Exception))
+    error = kind.__new__(kind)
+    error.args = (message,)
+    return error

@@ -1,0 +1,53 @@
+"""Selects this rank's rows of the arguments, with one node for all that need a gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from hora.torch.divided.arguments import Leaf
+from hora.torch.divided.crossings import Entry, Owner
+from hora.torch.divided.division import Division
+from hora.torch.divided.leaves import Samples
+from hora.torch.divided.ties import Ties
+from hora.torch.operations.autograd import needs_grad
+from hora.torch.parts.containers import Path, flatten, replace
+
+
+def select_rows(
+    leaves: Sequence[Leaf], division: Division, owner: Owner, ties: Ties
+) -> dict[Path, Any]:
+    """Returns the leaves that the function gets in place of the script's, by their paths.
+
+    The tensors inside ``Samples`` count as values that all ranks read.
+    """
+    inner = {
+        leaf.path: [each for each in flatten(list(leaf.value)) if needs_grad(each[1])]
+        for leaf in leaves
+        if isinstance(leaf.value, Samples) and torch.is_grad_enabled()
+    }
+    sources = [leaf for leaf in leaves if needs_grad(leaf.value)]
+    sources += [Leaf(x + y, value, None) for x, found in inner.items() for y, value in found]
+    own = _with_gradients(sources, division, owner, ties) if sources else {}
+    for leaf in leaves:
+        whole = leaf.value
+        if found := inner.get(leaf.path):
+            whole = Samples(replace(list(whole), [(x, own.pop(leaf.path + x)) for x, _ in found]))
+        if leaf.path not in own and (found or leaf.dim is not None):
+            own[leaf.path] = whole if leaf.dim is None else division.select(whole, leaf.dim)
+    return own
+
+
+def _with_gradients(
+    sources: Sequence[Leaf], division: Division, owner: Owner, ties: Ties
+) -> dict[Path, Any]:
+    values = [
+        each.value if each.dim is None else division.select(each.value.detach(), each.dim)
+        for each in sources
+    ]
+    crossing = Entry(owner, [each.dim for each in sources], division)
+    outputs, token = crossing.attach(values, [each.value for each in sources])
+    ties.add_entry(crossing, token)
+    return {each.path: output for each, output in zip(sources, outputs, strict=True)}

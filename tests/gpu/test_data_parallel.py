@@ -1,0 +1,139 @@
+"""``data_parallel`` on GPUs gives the results of one process, and never makes the host wait."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from support.training import divided_programs
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+pytestmark = pytest.mark.ranks(2)
+
+
+@pytest.fixture
+def global_seed():
+    """Is equal on all ranks, which run the same script on the same batches."""
+    return 0
+
+
+def count_waits(simulator, function, *arguments):
+    before = simulator.count_work()
+    function(*arguments)
+    return (simulator.count_work() - before)["host_waits"]
+
+
+def next_call(hvd):
+    torch.cuda.synchronize()
+    hvd.data_parallel(torch.neg)(torch.ones(4))
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
+def test_random_programs_equal_one_process(hvd):
+    for seed in range(16):
+        divided_programs.check_seed(seed, "cuda")
+    for seed in range(6):
+        divided_programs.check_padded_seed(seed, "cuda")
+    next_call(hvd)
+
+
+@pytest.mark.parametrize(("options", "reads"), [({}, 0), ({"mask": "mask", "pieces": 1}, 1)])
+def test_step_waits_only_for_a_mask(hvd, simulator, options, reads):
+    model = nn.Linear(1, 4).cuda()
+    model.register_buffer("scale", torch.ones(4, device="cuda"))
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model, check_replicas=False)
+
+    @hvd.data_parallel(shares="auto", **options)
+    def call(mask, inputs):
+        rows = nn.functional.dropout(model(inputs))
+        loss = hvd.batch_mean(rows.mean(), mask.sum())
+        return rows, loss * 2, hvd.Samples({"row": each} for each in rows)
+
+    def step(mask, inputs):
+        rows, loss, samples = call(mask, inputs)
+        (rows.sum() + loss + samples[0]["row"].sum()).backward()
+        optimizer.step()
+
+    mask = (torch.arange(9) < torch.tensor([2, 9, 4, 1, 7])[:, None]).cuda()
+    inputs = torch.ones(5, 1, device="cuda", requires_grad=True)
+    waits = reads * count_waits(simulator, mask.tolist)
+    assert [count_waits(simulator, step, mask, inputs) for _ in range(5)][2:] == [waits] * 3
+    next_call(hvd)
+
+
+def test_mask_gives_each_rank_one_piece_by_default(hvd):
+    shapes = []
+    mask = (torch.arange(400) < torch.tensor([400, 9, 200, 30, 12, 60, 20, 14])[:, None]).cuda()
+    for pieces in None, 4:
+        shapes.clear()
+        hvd.data_parallel(lambda mask: shapes.append(mask.shape), mask="mask", pieces=pieces)(mask)
+        assert (max(hvd.allgather_object(len(shapes))) == 1) == (pieces is None)
+
+
+def test_different_arguments_and_buffers_raise_in_the_next_call(hvd):
+    hvd.data_parallel(torch.sin)(torch.arange(8.0).roll(hvd.rank()).cuda())
+    with pytest.raises(hvd.MismatchError, match=r"argument args\[0\] .* in an earlier call"):
+        next_call(hvd)
+    model = nn.Tanh()
+    model.register_buffer("usage", torch.full((3,), float(hvd.rank()), device="cuda"))
+    hvd.data_parallel(model)(torch.ones(4, device="cuda"))
+    with pytest.raises(hvd.MismatchError, match=r"buffer 'usage' .* in an earlier call"):
+        next_call(hvd)
+    next_call(hvd)
+
+
+def test_single_number_that_differs_raises_in_the_call_after_its_use(hvd):
+    call = hvd.data_parallel(lambda x: (x.mean(), hvd.batch_sum(x.sum()) / 2))
+    local, whole = call(torch.arange(8.0, device="cuda"))
+    assert type(whole + 1) is torch.Tensor and whole.item() == 14
+    next_call(hvd)
+    if hvd.rank() == 1:
+        local.item()
+    with pytest.raises(hvd.UsageError, match=r"(?s)earlier call, result\[0\].*@hvd\.data_parallel"):
+        next_call(hvd)
+
+
+@pytest.mark.parametrize("waiting", ["end", "batch_mean", "SyncBatchNorm"])
+def test_error_on_one_rank_raises_on_all_ranks(hvd, waiting):
+    layers = {
+        "end": torch.sin,
+        "batch_mean": lambda x: x - hvd.batch_mean(x.mean(0), len(x)),
+        "SyncBatchNorm": hvd.SyncBatchNorm(2).cuda(),
+    }
+
+    @hvd.data_parallel
+    def call(inputs, fails):
+        if fails and hvd.rank() == 1:
+            raise torch.cuda.OutOfMemoryError("planned")
+        return layers[waiting](inputs)
+
+    inputs = torch.randn(8, 2).cuda()
+    with pytest.raises(torch.cuda.OutOfMemoryError, match="planned"):
+        call(inputs, fails=True)
+    assert call(inputs, fails=False).shape == (8, 2)
+
+
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_each_rank_and_call_has_its_own_dropout_also_in_a_checkpoint(hvd, is_reentrant):
+    torch.manual_seed(0)
+    dropout, masks = hvd.data_parallel(nn.Dropout()), []
+    for _ in range(2):
+        inputs = torch.ones(hvd.size(), 64, device="cuda", requires_grad=True)
+        outputs = checkpoint(dropout, inputs, use_reentrant=is_reentrant)
+        outputs.sum().backward()
+        torch.testing.assert_close(inputs.grad, outputs)
+        masks += map(tuple, outputs.tolist())
+    assert len(set(masks)) == len(masks)
+    assert len(set(hvd.allgather_object(torch.rand((), device="cuda").item()))) == 1
+
+
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_total_in_a_checkpoint_inside_the_call_raises(hvd, is_reentrant):
+    def layer(rows):
+        return (rows - hvd.batch_mean(rows.mean(), len(rows))).sin()
+
+    call = hvd.data_parallel(lambda x: checkpoint(layer, x, use_reentrant=is_reentrant))
+    loss = call(torch.randn(8).cuda().requires_grad_()).sum()
+    with pytest.raises(hvd.UsageError, match="outside the checkpointed function"):
+        loss.backward()
