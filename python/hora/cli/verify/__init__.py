@@ -2,7 +2,7 @@
 
 ``jobs`` runs each script in the processes of ``worker``, which make the runs comparable and write
 ``records``. ``comparison`` decides on the result, and ``causes`` explains a difference. Only the
-worker imports PyTorch.
+worker imports PyTorch. ``files`` keeps the scripts from changing the user's files.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ import os
 import sys
 import textwrap
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from hora.cli.arguments import ArgumentParser
 from hora.cli.interrupts import Interrupted, raise_on_signal
 from hora.cli.verify import jobs
 from hora.cli.verify.comparison import Status, Verdict, check_reference, compare
+from hora.cli.verify.files.overlay import ProtectionError
 from hora.cli.verify.jobs import Task
-from hora.cli.verify.records import Run
+from hora.cli.verify.records import MANUAL, Run
 
 _RANKS = 3  # most batch sizes then give unequal parts
 _STEPS = 10
@@ -41,6 +42,8 @@ def main(argv: Sequence[str]) -> int:
         except Interrupted as error:
             print("hora verify: interrupted; all processes have exited", file=sys.stderr)
             return 128 + int(error.args[0])
+        except ProtectionError as error:
+            verdict = Verdict(Status.NOT_COMPARED, [f"NOT COMPARED: {error}."])
         except OSError as error:  # the interpreter's status 1 would mean a difference
             print(f"hora verify: cannot run the scripts: {error}", file=sys.stderr)
             return Status.NOT_COMPARED
@@ -80,11 +83,13 @@ def _parser() -> ArgumentParser:
         usage="hora verify [--original FILE] [-np N] [--steps N] [--] script [arguments ...]",
         description="Check that a converted script trains like its original. The command runs the "
         "first steps of the original in one process and those of the script on several ranks, with "
-        "the same arguments, and compares the gradients of each step. Options must come before the "
-        "script; everything after it is passed to both scripts.",
-        epilog="A run ends before a torch.save or save_on_primary that follows its first step, so "
-        "it overwrites no checkpoint. The scripts' other effects, such as logs and downloads, do "
-        "take place. Exit status: 0 if the gradients agree, 1 if they differ or the ranks do not "
+        "the same arguments, and compares the gradients of each step. It also compares each call "
+        "of hvd.data_parallel with the undivided function, which finds a wrong count, a wrong "
+        "dimension, rows that interact, and results that depend on the padding. Options must come "
+        "before the script; everything after it is passed to both scripts.",
+        epilog="No existing file changes or disappears: the scripts write to temporary copies in "
+        "TMPDIR. Only the new files that they finish before the training, such as downloads, "
+        "remain. Exit status: 0 if the gradients agree, 1 if they differ or the ranks do not "
         "train together, 2 if they could not be compared.",
         allow_abbrev=False,
     )
@@ -120,13 +125,35 @@ def _verify(args: argparse.Namespace, command: list[str]) -> Verdict:
     single = replace(converted, size=1)
     if args.original is not None:
         single = replace(single, command=[args.original, *command[1:]], is_distributed=False)
+    reference = _run(single)
+    if verdict := check_reference(reference):
+        return verdict
+    statistics = {x: y for step in reference.steps for x, y in step.statistics.items()}
+    has_manual_steps = all(step.optimizer == MANUAL for step in reference.steps)
+    converted = replace(converted, statistics=statistics, has_manual_steps=has_manual_steps)
+    return compare(reference, _run(converted), _FurtherRuns(single, converted, reference))
 
-    def repeat_reference(steps: int, has_other_seeds: bool) -> Run:
-        task = replace(single, steps=steps, has_other_seeds=has_other_seeds)
+
+@dataclass(frozen=True)
+class _FurtherRuns:
+    """Implements ``FurtherRuns``. ``first`` is the finished run of ``single``."""
+
+    single: Task
+    converted: Task
+    first: Run
+
+    def reference(self, steps: int, *, has_other_seeds: bool) -> Run:
+        task = replace(self.single, steps=steps, has_other_seeds=has_other_seeds)
         return _run(task, " again, to rule out randomness")
 
-    reference = _run(single)
-    return check_reference(reference) or compare(reference, _run(converted), repeat_reference)
+    def on_one_rank(self, steps: int) -> Run:
+        if self.single.is_distributed:
+            return self.first
+        return _run(replace(self.converted, size=1, steps=steps), ", to find the cause")
+
+    def with_own_noise(self, steps: int) -> Run:
+        task = replace(self.converted, steps=steps, keeps_noise=True)
+        return _run(task, " again, with its own random numbers")
 
 
 def _run(task: Task, purpose: str = "") -> Run:

@@ -3,17 +3,47 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Sequence
 from enum import IntEnum
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-from hora.cli.verify import causes, distances
-from hora.cli.verify.causes import Cause, Difference, listed
+from hora.cli.verify import call_causes, causes, distances
+from hora.cli.verify.difference import Cause, Difference, listed
 from hora.cli.verify.distances import gradient_distance, is_evidence, norm, shapes_of
-from hora.cli.verify.records import Reason, Run, Step
+from hora.cli.verify.division_causes import other_noise
+from hora.cli.verify.records import CallDifference, Reason, Run, Step
 
-# Runs the reference again for a number of steps. With True, its steps draw other random numbers.
-Repeat = Callable[[int, bool], Run]
+_NO_CAUSE = (
+    "hora verify found no evidence for a cause. The script agrees on one rank, so look for a value "
+    "that depends on the rank, on the number of ranks, or on the size of a rank's part."
+)
+_RANDOMNESS = (
+    "The script uses randomness that hora verify could not remove: {}. Seed every generator that "
+    "the script creates, and turn off random operations on whole batches while you verify."
+)
+_NOT_REPEATABLE = (
+    "hora verify runs the divided function {} several times, and it returns other results for the "
+    "same arguments. Change a global variable or a parameter outside the call, and seed every "
+    "generator that the function creates."
+)
+_CALL_RANDOMNESS = (
+    "The script uses randomness that hora verify could not remove: {} draws numbers that the "
+    "command cannot assign to its rows, as in a loop over the samples. Draw them before the call, "
+    "or turn them off while you verify."
+)
+
+
+class FurtherRuns(Protocol):
+    """The runs that a verdict may need. Each blocks, and makes the given number of steps."""
+
+    def reference(self, steps: int, *, has_other_seeds: bool) -> Run:
+        """Runs the reference again."""
+
+    def on_one_rank(self, steps: int) -> Run:
+        """Returns a run of the converted script on one rank."""
+
+    def with_own_noise(self, steps: int) -> Run:
+        """Runs the converted script with its own seeds and random numbers."""
 
 
 class Status(IntEnum):
@@ -44,11 +74,8 @@ def check_reference(reference: Run) -> Verdict | None:
     return None
 
 
-def compare(reference: Run, converted: Run, repeat_reference: Repeat) -> Verdict:
-    """Returns the verdict on a converted script. ``reference`` has passed ``check_reference``.
-
-    It calls ``repeat_reference`` only if random numbers may explain a difference.
-    """
+def compare(reference: Run, converted: Run, further: FurtherRuns) -> Verdict:
+    """Returns the verdict on a converted script. ``reference`` has passed ``check_reference``."""
     different, equal = [], []
     for index, expected in enumerate(reference.steps[: len(converted.steps)]):
         if any(_differs(expected, each.steps[index]) for each in converted.processes):
@@ -56,16 +83,18 @@ def compare(reference: Run, converted: Run, repeat_reference: Repeat) -> Verdict
         elif is_evidence(expected):
             equal.append(index)
     if different:
-        return _explain(Difference(reference, converted, different, equal), repeat_reference)
+        return _explain(Difference(reference, converted, different, equal), further)
     if reason := _why_unusable(converted):
         return _not_compared(reason)
     if not equal:
         return _not_compared(f"{converted.label} ended before the first nonzero, finite gradient.")
     if cause := causes.replica_cause(converted, len(converted.steps)):
-        return _differ("The gradients agree, but the ranks' models differ.", cause, converted)
+        return _differ("The gradients agree, but the ranks' models differ.", [cause], converted)
     return (
         _check_step_counts(reference, converted)
         or _check_division(converted)
+        or _check_calls(converted)
+        or _check_own_noise(converted, further)
         or _agree(reference, converted, equal)
     )
 
@@ -94,17 +123,19 @@ def _differs(expected: Step, actual: Step) -> bool:
     return any(abs(x - y) > distances.tolerance_of(expected) * x for x, y in norms)
 
 
-def _explain(difference: Difference, repeat_reference: Repeat) -> Verdict:
-    cause, converted = causes.likely_cause(difference), difference.converted
+def _explain(difference: Difference, further: FurtherRuns) -> Verdict:
+    def differs_on_one_rank() -> bool:
+        steps = further.on_one_rank(difference.index + 1).steps[difference.index :]
+        return bool(steps) and _differs(difference.expected, steps[0])
+
+    certain, converted = causes.certain_cause(difference), difference.converted
     summary = _describe(difference)
-    if not cause.is_certain and (source := _find_randomness(difference, repeat_reference)):
-        verdict = _not_compared(
-            f"The script uses randomness that hora verify could not remove: {source}. Seed every "
-            "generator that the script creates, and turn off random operations on whole batches "
-            "while you verify."
-        )
+    calls = call_causes.differing_calls(converted, difference.different)
+    if not certain and (reason := _call_randomness(calls) or _find_randomness(difference, further)):
+        verdict = _not_compared(reason)
         return Verdict(verdict.status, [*verdict.paragraphs, f"With that randomness: {summary}"])
-    verdict = _differ(summary, cause, converted)
+    found = [certain] if certain else causes.find_causes(difference, differs_on_one_rank)
+    verdict = _differ(summary, found, converted)
     if converted.failure:
         verdict.paragraphs.append(f"Later, {converted.label} {converted.failure}")
     return verdict
@@ -116,8 +147,7 @@ def _describe(difference: Difference) -> str:
         f"The gradients differ in {len(difference.different)} of {compared} steps, first in step "
         f"{difference.index + 1}"
     )
-    steps = (each.steps[difference.index] for each in difference.converted.processes)
-    actual = next(each for each in steps if _differs(difference.expected, each))
+    actual = next(each for each in difference.actual_by_rank if _differs(difference.expected, each))
     if shapes_of(actual) != shapes_of(difference.expected):
         return f"{text}."
     distance = gradient_distance(difference.expected, actual)
@@ -128,17 +158,27 @@ def _describe(difference: Difference) -> str:
     return "\n".join([heading, *rows])
 
 
-def _find_randomness(difference: Difference, repeat_reference: Repeat) -> str:
+def _call_randomness(calls: Sequence[Sequence[CallDifference]]) -> str:
+    for call in (each for by_rank in calls for each in by_rank):
+        if not call.is_repeatable:
+            return _NOT_REPEATABLE.format(call.function)
+        if call.has_other_draws:
+            return _CALL_RANDOMNESS.format(call.function)
+    return ""
+
+
+def _find_randomness(difference: Difference, further: FurtherRuns) -> str:
     """Returns the evidence that random numbers change the gradients, or ""."""
     expected, reference = difference.expected, difference.reference
     sources = listed(sorted({each.source for each in expected.draws - difference.actual.draws}))
     other_draws = f"the ranks get other numbers from {sources} than the reference"
     if sources and not difference.has_loader:  # no run can vary them and keep its batches
-        return other_draws
-    again = repeat_reference(difference.index + 1, bool(sources)).steps
+        return _RANDOMNESS.format(other_draws)
+    again = further.reference(difference.index + 1, has_other_seeds=bool(sources)).steps
     if len(again) <= difference.index or not _differs(expected, again[difference.index]):
         return ""
-    return other_draws if sources else f"two runs of {reference.label} differ from each other"
+    other_runs = f"two runs of {reference.label} differ from each other"
+    return _RANDOMNESS.format(other_draws if sources else other_runs)
 
 
 def _check_step_counts(reference: Run, converted: Run) -> Verdict | None:
@@ -154,32 +194,71 @@ def _check_step_counts(reference: Run, converted: Run) -> Verdict | None:
             cause = Cause(
                 "The scripts have other batches, or end by other conditions",
                 "Keep the batch size and the number of epochs, and decide only by results of the "
-                "whole batch, from loader.mean or loader.sum",
+                "whole batch"
+                + ", from loader.mean or loader.sum"
+                * (not converted.uses_data_parallel),
             )
             summary = f"{label} ended after step {count}, but {longest} continued."
-            return _differ(summary, cause, converted)
+            return _differ(summary, [cause], converted)
     return None
 
 
 def _check_division(converted: Run) -> Verdict | None:
     """Returns a verdict if the ranks all trained on the same samples."""
     first, *others = converted.processes
+    largest_call = max(step.largest_call for step in converted.steps)
+    if largest_call > 1:
+        return None
     for process in others:  # rank 0 may do more, such as generate images
         for own, other in zip(first.steps, process.steps, strict=False):
             if not (other.samples.items() <= own.samples.items() and other.inputs <= own.inputs):
                 return None
     summary = "The ranks all trained on the same samples"
     batches = [batch for step in converted.steps for batch in step.batches]
-    if batches and all(batch.is_wrapped and batch.size == 1 for batch in batches):
+    if largest_call or (batches and all(each.is_wrapped and each.size == 1 for each in batches)):
         return _not_compared(
             f"{summary}, because each batch has only one. Use a larger batch size."
         )
     cause = Cause(
         "The script does not divide its batches, so every rank repeats the work of the others",
-        "Without a DataLoader, let each rank keep its part of a batch, as the training guide "
-        f"shows. Otherwise, iterate over the wrapped loader:{causes.WRAP_LOADER}",
+        "Call the result of hvd.data_parallel itself, because its other methods run undivided. "
+        "Divide the model, or else the method that the training calls:\n"
+        "  model = hvd.data_parallel(model)\n"
+        "  encode = hvd.data_parallel(model.encode)",
     )
-    return _differ(f"{summary}. Only for that reason do the gradients agree.", cause, converted)
+    return _differ(f"{summary}. Only for that reason do the gradients agree.", [cause], converted)
+
+
+def _check_calls(converted: Run) -> Verdict | None:
+    """Returns a verdict if a divided call has a wrong result that changes no gradient."""
+    # With 16 bits, rounding often changes a result such as that of argmax.
+    indices = (index for index, step in enumerate(converted.steps) if not step.has_16_bits)
+    for calls in call_causes.differing_calls(converted, indices):
+        is_wrong = calls[0].distance > calls[0].tolerance and not _call_randomness([calls])
+        if is_wrong and (cause := call_causes.call_cause(calls)):
+            summary = "The gradients agree, but a divided call returns a wrong result."
+            return _differ(summary, [cause], converted)
+    return None
+
+
+def _check_own_noise(converted: Run, further: FurtherRuns) -> Verdict | None:
+    """Returns a verdict if the script's own noise gives the ranks different losses."""
+    steps = [step for process in converted.processes for step in process.steps]
+    if not (any(x.has_noise for x in steps) and any(x.result_gradients for x in steps)):
+        return None
+    noisy = further.with_own_noise(len(converted.steps))
+    if not noisy.steps:
+        return _not_compared(f"With its own random numbers, {_why_unusable(noisy)}")
+    for index in range(min(len(noisy.steps), len(converted.steps))):
+        if (calls := _unequal_results(noisy, index)) and not _unequal_results(converted, index):
+            summary = "The gradients agree without noise, but the ranks compute different losses."
+            return _differ(summary, [other_noise(index, calls)], converted)
+    return None
+
+
+def _unequal_results(run: Run, index: int) -> list[str]:
+    own, *others = (process.steps[index] for process in run.processes)
+    return sorted({call for other in others for call in distances.unequal_results(own, other)})
 
 
 def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
@@ -195,12 +274,6 @@ def _agree(reference: Run, converted: Run, equal: list[int]) -> Verdict:
         f"{100 * tolerance:g}%."
     ]
     steps = converted.steps[: len(reference.steps)]
-    shorter = min(reference, converted, key=lambda run: len(run.steps))
-    if shorter.has_ended_by(Reason.SAVE):
-        paragraphs.append(
-            f"hora verify stopped {shorter.label} after step {len(steps)}, so that it saved no "
-            "checkpoint."
-        )
     if len(equal) < len(steps):
         skipped = f"{len(steps) - len(equal)} of {len(steps)} steps"
         paragraphs.append(f"Not compared: {skipped}, with zero or non-finite gradients.")
@@ -225,15 +298,18 @@ def _other_learning_rate(reference: Run, converted: Run) -> list[str]:
             if not math.isclose(expected, actual, rel_tol=1e-6):
                 return [
                     f"Warning: The learning rate of step {number} is {actual:g} instead of "
-                    f"{expected:g}, so the script trains differently. wrap_loader keeps the batch "
-                    "size, so keep the learning rate and its schedule too."
+                    f"{expected:g}, so the script trains differently. The conversion keeps the "
+                    "batch size, so keep the learning rate and its schedule too."
                 ]
     return []
 
 
-def _differ(summary: str, cause: Cause, converted: Run) -> Verdict:
-    remedy = cause.remedy if "\n" in cause.remedy else f"{cause.remedy}."
-    paragraphs = [f"FAILED: {summary}", f"Likely cause: {cause.text}.", f"Remedy: {remedy}"]
+def _differ(summary: str, found: Sequence[Cause], converted: Run) -> Verdict:
+    paragraphs = [f"FAILED: {summary}"] + [_NO_CAUSE] * (not found)
+    for number, cause in enumerate(found, 1):
+        title = "Likely cause" if len(found) == 1 else f"Possible cause {number} of {len(found)}"
+        remedy = cause.remedy if "\n" in cause.remedy else f"{cause.remedy}."
+        paragraphs += [f"{title}: {cause.text}.", f"Remedy: {remedy}"]
     return Verdict(Status.DIFFER, paragraphs + _warnings(converted))
 
 

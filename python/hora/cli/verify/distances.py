@@ -59,7 +59,12 @@ def significant_names(step: Step) -> list[str]:
 
 def tolerance_of(step: Step) -> float:
     """Returns the largest relative distance that rounding explains."""
-    return _TOLERANCE_16_BITS if step.has_16_bits else _TOLERANCE
+    return tolerance_for(has_16_bits=step.has_16_bits)
+
+
+def tolerance_for(*, has_16_bits: bool) -> float:
+    """Returns that distance for the precision of the models' parameters."""
+    return _TOLERANCE_16_BITS if has_16_bits else _TOLERANCE
 
 
 def shapes_of(step: Step) -> list[tuple[int, ...]]:
@@ -106,6 +111,16 @@ def unequal_copies(first: Sequence[Summary], second: Sequence[Summary]) -> list[
     """
     copies = {(each.name, each.shape): each for each in first}
     return [x.name for x in second if not are_equal(copies.get((x.name, x.shape), x), x)]
+
+
+def unequal_results(first: Step, second: Step) -> list[str]:
+    """Returns the collective calls whose results get different gradients on two ranks."""
+    calls = set()
+    for result, one in first.result_gradients.items():
+        other = second.result_gradients.get(result, one)
+        if numpy.linalg.norm(one - other) > tolerance_of(first) * numpy.linalg.norm(one):
+            calls.add(result.call)
+    return sorted(calls)
 
 
 def are_equal(first: Summary, second: Summary) -> bool:

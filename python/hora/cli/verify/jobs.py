@@ -16,15 +16,14 @@ from functools import partial
 from pathlib import Path
 
 from hora.cli.verify import records
-from hora.cli.verify.records import Process, Reason, Run
+from hora.cli.verify.files.tracer import Tracer
+from hora.cli.verify.records import Process, Reason, Run, Statistics
 from hora.launch.ranks.process_tree import die_with_parent
 
 _HORARUN = sys.executable, "-m", "hora.launch"
 _TAIL_LINES = 20
 _MAX_LINE_LENGTH = 1000
 _ENGINE_WARNING = re.compile(r"hora(?:\[rank \d+\])? warning: ")
-_SCRIPT_WARNING = re.compile(r"Warning: (wrap_(?:loader|optimizer): .*)")
-_CAUSED_BY_SEEDS = "draw the same random numbers"  # the worker gives all ranks the same seeds
 _VARIABLES = {
     "PYTORCH_JIT": "0",  # TorchScript would bypass the patches
     "NVIDIA_TF32_OVERRIDE": "0",
@@ -41,6 +40,10 @@ class Task:
         steps: The number of steps after which they end.
         is_distributed: Whether the script sees the variables of the launcher.
         has_other_seeds: Changes the random numbers of a step that the worker cannot replace.
+        keeps_noise: The script keeps its own seeds and random numbers.
+        has_manual_steps: The reference has no optimizer, so the script's may never take a step.
+        statistics: Those that each ``BatchNorm`` uses after the first step. The reference gets
+            None, and measures them.
     """
 
     command: list[str]
@@ -48,6 +51,9 @@ class Task:
     steps: int
     is_distributed: bool = True
     has_other_seeds: bool = False
+    keeps_noise: bool = False
+    has_manual_steps: bool = False
+    statistics: dict[str, Statistics] | None = None
 
     @property
     def label(self) -> str:
@@ -57,9 +63,17 @@ class Task:
 
 
 def run(task: Task) -> Run:
-    """Blocks until the run has ended. No process or file outlives the call, even if it raises."""
-    with tempfile.TemporaryDirectory(prefix="hora-verify-") as folder:
-        worker = [sys.executable, "-m", "hora.cli.verify.worker", folder, json.dumps(asdict(task))]
+    """Blocks until the run has ended. No process outlives the call, even if it raises.
+
+    Raises:
+        ProtectionError: The run would have changed an existing file.
+    """
+    with (
+        tempfile.TemporaryDirectory(prefix="hora-verify-") as folder,
+        Tracer(Path(folder)) as tracer,
+    ):
+        Path(folder, "task").write_text(json.dumps(asdict(task)))  # may be too long for an argument
+        worker = [sys.executable, "-m", "hora.cli.verify.worker", folder]
         options = ["-np", str(task.size), "--no-prefix"]
         # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
         with subprocess.Popen(
@@ -75,26 +89,24 @@ def run(task: Task) -> Run:
         ) as launcher:
             assert launcher.stdout is not None
             try:
-                tail, warnings = _read_output(launcher.stdout)
+                tracer.start()
+                tail = _read_output(launcher.stdout)
             except BaseException:
                 launcher.terminate()
                 launcher.communicate()
                 raise
         processes = [records.read(Path(folder), rank) for rank in range(task.size)]
-    return Run(task.label, processes, describe_failure(processes, tail), warnings)
+    return Run(task.label, processes, describe_failure(processes, tail))
 
 
-def _read_output(lines: Iterable[str]) -> tuple[str, list[str]]:
-    """Returns the last lines and hora's warnings about the script. Shows stall warnings at once."""
+def _read_output(lines: Iterable[str]) -> str:
+    """Returns the last lines. Shows stall warnings at once."""
     tail: deque[str] = deque(maxlen=_TAIL_LINES)
-    warnings: dict[str, None] = {}
     for line in filter(str.strip, lines):
         tail.append(line.rstrip()[:_MAX_LINE_LENGTH])
         if _ENGINE_WARNING.match(line):
             print(line, end="", file=sys.stderr, flush=True)
-        elif (match := _SCRIPT_WARNING.search(line)) and _CAUSED_BY_SEEDS not in line:
-            warnings[match[1]] = None
-    return "\n".join(tail), list(warnings)
+    return "\n".join(tail)
 
 
 def describe_failure(processes: list[Process], output: str) -> str:

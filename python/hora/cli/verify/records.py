@@ -7,6 +7,7 @@ number of elements.
 from __future__ import annotations
 
 import pickle
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -15,6 +16,9 @@ from typing import Any, NamedTuple
 import numpy
 
 Sketch = numpy.ndarray[Any, Any]
+Statistics = tuple[list[float], float]  # of a BatchNorm: each channel's mean, and one variance
+
+MANUAL = "manual"  # Step.optimizer, if the script updates the parameters itself
 
 
 class Summary(NamedTuple):
@@ -34,6 +38,42 @@ class Batch(NamedTuple):
 
     size: int  # on all ranks together, if the loader is wrapped
     is_wrapped: bool
+    positions: Sequence[int] = ()  # the rows of the batch that this process computes
+    is_repeated: bool = False  # the rank has no rows of its own, and only repeats a sample
+
+
+class Measurement(NamedTuple):
+    """The shape of a tensor and the sum of its squares, to which the parts of a batch add up."""
+
+    shape: tuple[int, ...]
+    squares: float
+
+
+class Stage(Enum):
+    """A point of a step at which the worker measures tensors."""
+
+    BATCH = "batch"
+    INPUT = "input"  # of an outermost module
+    OUTPUT = "output"
+
+
+class Site(NamedTuple):
+    """Identifies a measured tensor within a step, in every run."""
+
+    stage: Stage
+    call: str  # such as " of Linear (no. 2 of the step)"; empty for the first batch
+    path: str  # the indices and keys of the tensor, such as "[0]['x']"
+
+    def __str__(self) -> str:
+        return f"{self.stage.value}{self.path}{self.call}"
+
+
+class Result(NamedTuple):
+    """A tensor of the whole batch that a collective call has returned with its gradient."""
+
+    call: str  # as the script writes it, such as "loader.gather"
+    number: int  # of the call
+    name: str  # of the tensor among the call's results
 
 
 class Draw(NamedTuple):
@@ -41,6 +81,45 @@ class Draw(NamedTuple):
 
     source: str  # an operator with the shape of its result, or a module
     state: int = 0  # the checksum of that module's generator afterward
+
+
+class TermGradient(NamedTuple):
+    """A tensor that a divided function has passed to ``batch_mean`` or ``batch_sum``."""
+
+    call: str
+    weight: float  # the count of batch_mean, or else 1
+    gradient: Sketch | None  # for the parameters
+
+
+@dataclass
+class CallDifference:
+    """A result of ``data_parallel`` that differs from that of the undivided function.
+
+    Attributes:
+        function: The name of the function, or of the module's class.
+        result: The expression for the result, such as ``result['logits']``.
+        distance: The norm of the difference, divided by that of the undivided result.
+        tolerance: The largest such distance of a gradient that rounding explains.
+        has_other_draws: A piece has used other random numbers than the undivided function.
+        is_repeatable: The undivided function has the same result in a second run.
+        shapes: The undivided and the joined shape, if the former lacks the rows.
+        depends_on_padding: A piece of this rank has other results with its full padding.
+        in_dims: Other dimensions of the arguments, with which parts give the undivided results.
+        whole_terms: Those of the undivided function.
+        piece_terms: Those of each piece of this rank.
+    """
+
+    function: str
+    result: str
+    distance: float
+    tolerance: float
+    has_other_draws: bool = False
+    is_repeatable: bool = True
+    shapes: tuple[tuple[int, ...], ...] = ()
+    depends_on_padding: bool = False
+    in_dims: dict[str, int | None] = field(default_factory=dict)
+    whole_terms: list[TermGradient] = field(default_factory=list)
+    piece_terms: list[list[TermGradient]] = field(default_factory=list)
 
 
 @dataclass
@@ -53,13 +132,24 @@ class Step:
         gradients: Those of the optimizer's parameters, in their order.
         initial: In an optimizer's first step, the values of those parameters.
         others: In the first step of the run, the values of all other parameters and buffers.
+        changed: The names of those of both that have changed since the first forward pass began.
         updated: The optimizer's parameters and all buffers after the step.
         clipped_norms: The results of ``clip_grad_norm_``.
         batches: The batches that the script has taken with autograd enabled.
         samples: A checksum of each of their samples, by its dataset's length and its key.
         inputs: The checksums of the models' inputs and of the losses.
+        measurements: Those of the batches and of the models' inputs and outputs, in their order.
+        losses: The value of each loss that is a single number.
+        result_gradients: The gradient that has reached each result of the whole batch.
+        detaching_calls: The collective calls that have returned no gradient for a tensor with one.
+        statistics: Those that the reference has measured for ``Task.statistics``.
         draws: The random numbers that the worker has not replaced.
+        has_noise: Whether the script has drawn numbers that it may combine with a ``Result``.
         has_16_bits: Whether a model has parameters of 16 bits.
+        uses_data_parallel: Whether the script has created a divided function.
+        largest_call: The most rows that a call of such a function has divided.
+        call_differences: The largest one of each such function, by its name.
+        used_padding: The results of such calls whose padded positions have got a gradient.
     """
 
     optimizer: str = ""
@@ -67,20 +157,30 @@ class Step:
     gradients: list[Summary] = field(default_factory=list)
     initial: list[Summary] = field(default_factory=list)
     others: list[Summary] = field(default_factory=list)
+    changed: set[str] = field(default_factory=set)
     updated: list[Summary] = field(default_factory=list)
     clipped_norms: list[float] = field(default_factory=list)
     batches: list[Batch] = field(default_factory=list)
     samples: dict[tuple[int | None, str], int] = field(default_factory=dict)
     inputs: set[int] = field(default_factory=set)
+    measurements: dict[Site, Measurement] = field(default_factory=dict)
+    losses: list[float] = field(default_factory=list)
+    result_gradients: dict[Result, Sketch] = field(default_factory=dict)
+    detaching_calls: set[str] = field(default_factory=set)
+    statistics: dict[str, Statistics] = field(default_factory=dict)
     draws: set[Draw] = field(default_factory=set)
+    has_noise: bool = False
     has_16_bits: bool = False
+    uses_data_parallel: bool = False
+    largest_call: int = 0
+    call_differences: dict[str, CallDifference] = field(default_factory=dict)
+    used_padding: set[str] = field(default_factory=set)
 
 
 class Reason(Enum):
     """Why a process has ended."""
 
     LIMIT = "it has made the requested steps"
-    SAVE = "it was about to save a checkpoint"
     EXIT = "the script has ended"
     FAILURE = "the script has failed, or cannot be compared"
 
@@ -99,6 +199,7 @@ class Process:
 
     steps: list[Step] = field(default_factory=list)
     end: End | None = None
+    warnings: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -109,26 +210,31 @@ class Run:
         label: The script and its number of processes, for messages.
         processes: By rank.
         failure: Why the run has failed, as the rest of a sentence that starts with the label.
-        warnings: hora's warnings about the script.
     """
 
     label: str
     processes: list[Process]
     failure: str = ""
-    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def warnings(self) -> list[str]:
+        """The distinct warnings of hora about the script."""
+        return list(dict.fromkeys(each for process in self.processes for each in process.warnings))
+
+    @property
+    def uses_data_parallel(self) -> bool:
+        """Whether the script has created a divided function, and has no wrapped loader."""
+        is_wrapped = any(batch.is_wrapped for step in self.steps for batch in step.batches)
+        return not is_wrapped and any(step.uses_data_parallel for step in self.steps)
 
     @property
     def steps(self) -> list[Step]:
         """Rank 0's records of the steps that all ranks have made."""
         return self.processes[0].steps[: min(len(each.steps) for each in self.processes)]
 
-    def has_ended_by(self, reason: Reason) -> bool:
-        """Returns whether any process has ended for this reason."""
-        return any(each.end and each.end.reason is reason for each in self.processes)
 
-
-def append(folder: Path, rank: int, record: Step | End) -> None:
-    """Adds a record to the file of a rank."""
+def append(folder: Path, rank: int, record: Step | End | str) -> None:
+    """Adds a record to the file of a rank. A string is a warning."""
     with (folder / f"rank{rank}").open("ab") as file:
         pickle.dump(record, file)
 
@@ -138,8 +244,11 @@ def read(folder: Path, rank: int) -> Process:
     process = Process()
     try:
         with (folder / f"rank{rank}").open("rb") as file:
-            while isinstance(record := pickle.load(file), Step):
-                process.steps.append(record)
+            while not isinstance(record := pickle.load(file), End):
+                if isinstance(record, Step):
+                    process.steps.append(record)
+                else:
+                    process.warnings.append(record)
             process.end = record
     except (FileNotFoundError, EOFError, pickle.UnpicklingError):
         pass  # the process was killed

@@ -95,8 +95,6 @@ APPLICATION = f"""{_START}\
                  scaler.update()
                  optimizer.zero_grad()
          scheduler.step()
-+    if not hvd.is_primary():
-+        hvd.barrier()
      with open("last.pt", "wb") as file:
          torch.save(model.state_dict(), file)
  if __name__ == "__main__":
@@ -219,6 +217,90 @@ STREAM = f"""{_START}\
      F.mse_loss(model(batch + torch.randn(batch.shape)), batch).backward()
      optimizer.step()
 """
+
+
+def training(definitions: str, loss: str = "F.cross_entropy(outputs, labels)") -> str:
+    """Returns a script that trains ``model`` on ``loader``, which ``definitions`` must create."""
+    return f"""{_START}{definitions}\
+ optimizer = torch.optim.SGD([x for x in model.parameters() if x.requires_grad], 0.1)
++optimizer = hvd.wrap_optimizer(optimizer, model)
++loader = hvd.wrap_loader(loader, optimizer)
++torch.manual_seed(1 + hvd.rank())
+ for inputs, labels in loader:
+     optimizer.zero_grad()
+     outputs = model(inputs)
++    outputs, labels = loader.gather(outputs, labels, with_grad=True)
+     {loss}.backward()
+     optimizer.step()
+"""
+
+
+VECTORS = " loader = DataLoader(TensorDataset(torch.randn(45, 8), torch.arange(45) % 3), 12)\n"
+LINEAR = f"{VECTORS} model = nn.Linear(8, 3)\n"
+
+LORA = training(f"""{VECTORS}\
+ class LoRA(nn.Module):
+     def __init__(self, inputs, outputs):
+         super().__init__()
+         self.base = nn.Linear(inputs, outputs).requires_grad_(False)
+         self.a, self.b = nn.Linear(inputs, 2, bias=False), nn.Linear(2, outputs, bias=False)
+         nn.init.zeros_(self.b.weight)
+     def forward(self, x):
+         return self.base(x) + self.b(self.a(F.dropout(x, 0.1)))
+ model = nn.Sequential(LoRA(8, 16), nn.GELU(), LoRA(16, 3))
+""")
+
+U_NET = training("""\
+ def block(inputs, outputs):
+     return nn.Sequential(*(
+         layer for width in (inputs, outputs) for layer in
+         (nn.Conv2d(width, outputs, 3, padding=1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU())
+     ))
+ class Level(nn.Module):
+     def __init__(self, depth):
+         super().__init__()
+         self.down, self.inner = block(8, 8), Level(depth - 1) if depth else None
+         if depth:
+             self.up, self.merge = nn.ConvTranspose2d(8, 8, 2, 2), block(16, 8)
+     def forward(self, x):
+         x = self.down(x)
+         if self.inner is None:
+             return x
+         return self.merge(torch.cat([x, self.up(self.inner(F.max_pool2d(x, 2)))], 1))
+ model = nn.Sequential(Level(4), nn.Conv2d(8, 3, 1))
+ loader = DataLoader(TensorDataset(torch.randn(20, 8, 16, 16), torch.randint(3, (20, 16, 16))), 7)
+""")
+
+# With its initial zeros and constant noise, the router treats all samples alike.
+ROUTER = training(
+    f"""{VECTORS}\
+ class Mixture(nn.Module):
+     def __init__(self):
+         super().__init__()
+         self.router, self.experts = nn.Parameter(torch.zeros(8, 4)), nn.Linear(8, 12)
+     def forward(self, x):
+         self.gates = (x @ self.router + torch.randn(len(x), 4)).softmax(1)
+         return (self.gates[..., None] * self.experts(x).view(-1, 4, 3)).sum(1)
+ model = Mixture()
+ def balance():
+     gates = model.gates
++    gates = loader.gather(gates, with_grad=True)
+     return gates.mean(0).var() * 16
+""",
+    "(F.cross_entropy(outputs, labels) + balance())",
+)
+
+# The mean over the positions ignores their padding only because of padding_idx.
+PADDING_DATASET = training("""\
+ class Sentences:
+     def __len__(self):
+         return 30
+     def __getitems__(self, keys):
+         rows = [torch.arange(1, 2 + key % 7) for key in keys]
+         return [(row, key % 3) for row, key in zip(nn.utils.rnn.pad_sequence(rows, True), keys)]
+ loader = DataLoader(Sentences(), 12)
+ model = nn.EmbeddingBag(8, 3, padding_idx=0)
+""")
 
 
 def write(folder: Path, diff: str) -> None:

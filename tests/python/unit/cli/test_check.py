@@ -149,7 +149,7 @@ def test_hanging_probe_times_out(monkeypatch):
         ("HORA_GPUS_PER_RANK", "0"),
         ("HORA_PINNED_MEMORY_BYTES", "-1"),
         ("HORA_HEARTBEAT_SECONDS", "0.1"),
-        ("HORA_NCCL_ALONE", "maybe"),
+        ("HORA_NCCL_SINGLE_RANK", "maybe"),
         ("HORA_TREE_FAN_OUT", "8 9"),
         ("HORA_MPI", "lam"),
         ("HORA_PLUGIN_DIRECTORY", "/nowhere"),

@@ -3,13 +3,27 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy
 import pytest
 from hora.cli import verify
 from hora.cli.verify import jobs, records
 from hora.cli.verify.comparison import Status, check_reference, compare
-from hora.cli.verify.records import Batch, Draw, End, Process, Reason, Run, Step, Summary
+from hora.cli.verify.records import (
+    Batch,
+    Draw,
+    End,
+    Measurement,
+    Process,
+    Reason,
+    Result,
+    Run,
+    Site,
+    Stage,
+    Step,
+    Summary,
+)
 
 pytestmark = pytest.mark.torch_independent
 SIZES = 64, 7, 64  # the batch of each step
@@ -43,11 +57,14 @@ def run(size, change=lambda step, index, rank: None, *, steps=3, reason=Reason.L
     return Run("new.py" if size > 1 else "old.py", processes)
 
 
-def verdict_of(converted, reference=None, repeat=None):
+def verdict_of(converted, reference=None, repeat=None, *, on_one_rank=None, noisy=None):
     reference = reference or run(1)
-    verdict = check_reference(reference) or compare(
-        reference, converted, repeat or (lambda *_: reference)
+    further = SimpleNamespace(
+        reference=repeat or (lambda *_, **__: reference),
+        on_one_rank=lambda _: on_one_rank or reference,
+        with_own_noise=lambda _: noisy or pytest.fail("an unnecessary run"),
     )
+    verdict = check_reference(reference) or compare(reference, converted, further)
     return verdict.status, "\n".join(verdict.paragraphs)
 
 
@@ -115,6 +132,97 @@ def test_mistake_differs_with_its_cause(message):
     assert status is Status.DIFFER and message in text and "Remedy: " in text, text
 
 
+BATCH, INPUT, OUTPUT = (Site(x, " of Net" * (x is not Stage.BATCH), "[0]") for x in Stage)
+WHOLE = Measurement((6, 5), 30.0)
+PARTS = {  # of three ranks
+    "equal": [Measurement((rows, 5), rows * 5.0) for rows in (3, 2, 1)],
+    "other": [Measurement((rows, 5), rows * 5.1) for rows in (3, 2, 1)],
+    "padded": [Measurement((2, width), 10.0) for width in (5, 4, 3)],
+}
+PHRASES = (
+    "padded differently", "collate function gives", "inputs already differ", "on the other samples",
+    "not a plain mean", "different losses", "value of each part with loader.mean", "no evidence",
+)  # fmt: skip
+
+
+def combined(call, rank=0):
+    return {"result_gradients": {Result(call, 0, ""): tensor("", rank).sketch}} if call else {}
+
+
+@pytest.mark.parametrize(
+    ("batch", "inputs", "outputs", "call", "causes"),
+    [
+        ("padded", "padded", "other", "loader.gather", ["padded differently"]),
+        ("other", "other", "other", None, ["collate function gives"]),
+        ("equal", "other", "other", None, ["inputs already differ"]),
+        ("equal", "equal", "other", "loader.gather", ["on the other samples"]),
+        ("other", "equal", "equal", "loader.gather", ["collate function gives"]),
+        ("padded", "padded", "equal", None, ["not a plain mean"]),
+        ("padded", "padded", "padded", None, ["padded differently", "not a plain mean"]),
+        ("equal", "equal", "equal", "loader.mean", ["value of each part with loader.mean"]),
+        ("equal", "equal", "equal", "loader.gather", ["no evidence"]),
+    ],
+)
+def test_only_causes_with_evidence_are_named(batch, inputs, outputs, call, causes):
+    sites = {BATCH: batch, INPUT: inputs, OUTPUT: outputs}
+
+    def change(step, _, rank):
+        measurements = {site: PARTS[kind][rank] for site, kind in sites.items()}
+        return disturbed(step) | combined(call) | {"measurements": measurements}
+
+    reference = run(1, lambda *_: {"measurements": dict.fromkeys(sites, WHOLE)})
+    status, text = verdict_of(run(3, change), reference)
+    assert status is Status.DIFFER and [x for x in PHRASES if x in text] == causes, text
+    assert ("Likely cause" in text) == (len(causes) == 1 and causes != ["no evidence"])
+    assert ("labels = loader.gather" in text) == ("not a plain mean" in causes)
+
+
+@pytest.mark.parametrize("has_other_gradient", [False, True])
+def test_losses_that_differ_between_the_ranks_are_the_cause(has_other_gradient):
+    def change(step, _, rank):
+        losses = {"losses": [1.0 if has_other_gradient else 1.0 + rank]}
+        return disturbed(step) | losses | combined("loader.gather", rank * has_other_gradient)
+
+    assert "Ranks 0 and 1 compute different losses" in verdict_of(run(3, change))[1]
+
+
+def test_difference_on_one_rank_rules_out_the_division():
+    def change(step, *_):
+        return disturbed(step)
+
+    text = verdict_of(run(3, change), on_one_rank=run(1, change))[1]
+    assert "even on one rank" in text and "gather" not in text
+
+
+@pytest.mark.parametrize("calls", [set(), {"loader.sum"}])
+def test_with_grad_is_the_remedy_only_if_a_call_lacks_it(calls):
+    text = verdict_of(run(3, lambda step, *_: with_bias(step, None) | {"detaching_calls": calls}))[
+        1
+    ]
+    assert "missing for bias" in text and ("with_grad" in text) == bool(calls)
+
+
+@pytest.mark.parametrize("changed", [set(), {"code"}])
+def test_seed_is_the_remedy_only_for_a_buffer_that_no_forward_pass_has_changed(changed):
+    def change(step, _, rank):
+        return disturbed(step) | {"others": [tensor("code", rank)], "changed": changed}
+
+    text = verdict_of(run(3, change), run(1, lambda *_: {"others": [tensor("code", 9)]}))[1]
+    assert ("seed" in text, "loader.sum" in text) == (not changed, bool(changed)), text
+
+
+def test_noise_fails_only_if_it_changes_the_gradient_of_a_whole_batch_result():
+    def steps(seed_of):
+        return run(3, lambda *x: combined("loader.gather", seed_of(*x[1:])) | {"has_noise": True})
+
+    equal, unequal = steps(lambda *_: 0), steps(lambda index, rank: index * rank)
+    assert verdict_of(equal, noisy=equal)[0] is Status.AGREE
+    assert verdict_of(unequal, noisy=unequal)[0] is Status.AGREE
+    assert verdict_of(equal, noisy=run(3, steps=0))[0] is Status.NOT_COMPARED
+    status, text = verdict_of(equal, noisy=unequal)
+    assert status is Status.DIFFER and "different random numbers" in text and "step 2" in text
+
+
 def test_wrong_small_gradient_is_reported_with_its_step_and_parameter():
     def change(step, index, _):
         return index == 2 and with_bias(step, step.gradients[1].sketch * 1.05)
@@ -161,8 +269,7 @@ def test_run_without_steps_or_with_a_failure_is_not_compared():
     assert verdict_of(failed) == (Status.NOT_COMPARED, "NOT COMPARED: new.py failed late")
 
 
-def test_fewer_steps_differ_unless_a_save_has_ended_the_run():
-    assert verdict_of(run(3, steps=2, reason=Reason.SAVE))[0] is Status.AGREE
+def test_fewer_steps_differ():
     status, text = verdict_of(run(3, steps=2, reason=Reason.EXIT))
     assert status is Status.DIFFER and "ended after step 2, but old.py continued" in text
 
@@ -181,7 +288,9 @@ def test_second_run_gets_other_seeds_only_if_the_ranks_drew_other_numbers(state)
 
 def test_reference_that_differs_from_itself_is_not_compared():
     other = run(1, lambda step, *_: disturbed(step, seed=8))
-    status, text = verdict_of(run(3, lambda step, *_: disturbed(step)), repeat=lambda *_: other)
+    status, text = verdict_of(
+        run(3, lambda step, *_: disturbed(step)), repeat=lambda *_, **__: other
+    )
     assert status is Status.NOT_COMPARED and "two runs of old.py differ" in text
 
 
@@ -193,11 +302,13 @@ def test_earliest_failure_is_reported():
 
 def test_file_of_a_killed_process_yields_its_complete_steps(tmp_path):
     for index in range(2):
+        records.append(tmp_path, 0, "a warning")
         records.append(tmp_path, 0, correct_step(index, 0, 1))
     (file,) = tmp_path.iterdir()
     file.write_bytes(file.read_bytes()[:-10])
     process = records.read(tmp_path, 0)
     assert (len(process.steps), process.end) == (1, None)
+    assert Run("new.py", [process]).warnings == ["a warning"]
     assert "ended unexpectedly" in jobs.describe_failure([process], "")
 
 

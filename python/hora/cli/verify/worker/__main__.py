@@ -1,4 +1,4 @@
-"""Runs a script with the patches of ``hora verify``. The arguments are a folder and a ``Task``."""
+"""Runs a script with the patches of ``hora verify``. The argument is the folder of its ``Task``."""
 
 from __future__ import annotations
 
@@ -25,13 +25,26 @@ def main(folder: Path, task: Task) -> None:
     sys.path[0] = os.path.dirname(os.path.realpath(script))
 
     # The import of PyTorch reads the launcher's variables.
-    from hora.cli.verify.worker import loaders, noise, numerics, saves, seeds, steps
+    from hora.cli.verify.worker import (
+        divided_calls,
+        files,
+        higher_order,
+        loaders,
+        noise,
+        numerics,
+        results,
+        script_warnings,
+        steps,
+    )
     from hora.cli.verify.worker.session import Session
+    from hora.torch.seeds import set_seed
 
     session = Session(folder, task, rank)
-    for patches in (loaders, noise, numerics, saves, steps):
+    for patches in (divided_calls, files, higher_order, loaders, noise, numerics, results):
         patches.install(session)
-    seeds.seed_globals(rank)  # rank 0 matches set_seed(0), and a missing seed has an effect
+    script_warnings.install(session)
+    steps.install(session)
+    set_seed(rank)  # rank 0 matches set_seed(0), and a missing seed has an effect
     session.generators.mark()
     try:
         with noise.FixedNoise(session):
@@ -54,4 +67,4 @@ def _format(error: BaseException) -> str:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), Task(**json.loads(sys.argv[2])))
+    main(Path(sys.argv[1]), Task(**json.loads(Path(sys.argv[1], "task").read_text())))

@@ -13,11 +13,12 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
-from hora.cli.verify.records import Batch
+from hora.cli.verify.records import Batch, Draw, Stage
 from hora.cli.verify.worker.session import Session, patch
 from hora.cli.verify.worker.sketches import checksum
 from hora.data.dataset_digest import dataset_length
-from hora.torch.loader import passes
+from hora.torch.loader.passes import Pass
+from hora.torch.parts.part import divide
 
 _MAX_REORDERED_SAMPLES = 5_000_000  # reading the order of more takes too long
 _BATCHES_PER_READ = 64
@@ -38,7 +39,6 @@ def install(session: Session) -> None:
     patch(DataLoader, "_get_iterator")(loading.create_iterator)
     patch(_MapDatasetFetcher, "fetch")(loading.fetch)
     patch(_IterableDatasetFetcher, "fetch")(loading.fetch_from_stream)
-    patch(passes, "divide")(loading.divide)
 
 
 class _Loading:
@@ -49,7 +49,6 @@ class _Loading:
         self.generators = session.generators
         self._searched: set[int] = set()  # the IDs of the datasets
         self._streamed_batches = 0
-        self._part: passes.Part | None = None
 
     def create_iterator(self, _original: object, loader: DataLoader[Any]) -> Any:
         """Returns an iterator without workers, whose processes would lack the seeds."""
@@ -62,39 +61,54 @@ class _Loading:
             with self.session.suspended(), self.generators.seeded("iterator"):
                 if workers and loader.worker_init_fn is not None:
                     _initialize_as_worker(loader)
-                return _SingleProcessDataLoaderIter(loader)
+                iterator = _SingleProcessDataLoaderIter(loader)
+                iterator._dataset_fetcher.hora_source = iterator._sampler_iter
+                return iterator
         finally:
             loader.num_workers = workers  # the script may create other loaders like this one
 
     def fetch(self, _original: object, fetcher: Any, keys: Any) -> Any:
         """Loads each sample with its own seed."""
-        dataset, part, self._part = fetcher.dataset, self._part, None
+        dataset, session = fetcher.dataset, self.session
         keys = keys if isinstance(keys, list) or not fetcher.auto_collation else list(keys)
-        batch = Batch(_size_of(keys), is_wrapped=False)
-        if part is not None and part.keys is keys:
-            batch = Batch(part.total, is_wrapped=True)
+        batch = self._describe(fetcher, keys)
         if not fetcher.auto_collation:  # the dataset loads a whole batch, which is part of the step
             self._start_batch(batch)
-            return fetcher.collate_fn(dataset[keys])
-        with self.session.suspended(), self.generators.seeded():
-            samples = self._load(dataset, keys)
+            return self._measured(fetcher.collate_fn(dataset[keys]))
+        with session.suspended(), self.generators.seeded():
+            separate = self._load_separately(dataset, keys)
+            together, is_random = self._load_together(dataset, keys)
         self._start_batch(batch)
-        return fetcher.collate_fn(samples)
+        if together is None or (is_random and separate is not None):
+            try:
+                return self._measured(fetcher.collate_fn(separate))
+            except Exception:  # the samples may lack the padding of __getitems__
+                if together is None:
+                    raise
+        if is_random:
+            session.step.draws.add(Draw("the dataset's __getitems__", checksum(ascii(keys))))
+        return self._measured(fetcher.collate_fn(together))
 
     def fetch_from_stream(self, original: Callable[..., Any], fetcher: Any, keys: Any) -> Any:
         """Loads a batch of an ``IterableDataset``, which every rank must read as a whole."""
         self._streamed_batches += 1
         with self.session.suspended(), self.generators.seeded("stream", self._streamed_batches):
             batch = original(fetcher, keys)
-        self._start_batch(Batch(_size_of(keys), is_wrapped=False))
+        self._start_batch(self._describe(fetcher, keys))
         return batch
 
-    def divide(self, original: Callable[..., passes.Part], *args: Any) -> passes.Part:
-        """Remembers the part that a wrapped loader loads next."""
-        self._part = original(*args)
-        return self._part
+    def _describe(self, fetcher: Any, keys: Any) -> Batch:
+        """Returns the batch that the fetcher is about to load, or of which it loads a part."""
+        source = getattr(fetcher, "hora_source", None)
+        if isinstance(source, Pass):
+            part = source.next_part
+            return Batch(part.total, True, part.positions, is_repeated=not part.size)
+        # The script may divide the batch itself, with tensor_split as in the training guide.
+        part = divide([None] * _size_of(keys), self.session.rank, self.session.task.size)
+        return Batch(part.total, False, part.positions)
 
-    def _load(self, dataset: Any, keys: list[Any]) -> Any:
+    def _load_separately(self, dataset: Any, keys: list[Any]) -> list[Any] | None:
+        """Returns the samples, or None if ``__getitems__`` returns a collated batch."""
         load_several = getattr(dataset, "__getitems__", None)
         recorded, length = self.session.step.samples, dataset_length(dataset)
         samples: list[Any] = []
@@ -102,22 +116,31 @@ class _Loading:
             text = ascii(key.tolist() if isinstance(key, torch.Tensor | numpy.generic) else key)
             self.generators.seed("sample", text)
             loaded = load_several([key]) if load_several else [dataset[key]]
-            if load_several and not (isinstance(loaded, list) and len(loaded) == 1):
-                return load_several(keys)  # it returns a collated batch
+            if not (isinstance(loaded, list) and len(loaded) == 1):
+                return None
             samples += loaded
             if self._is_for_training and len(recorded) < _MAX_RECORDED_SAMPLES:
                 recorded[length, text] = checksum(loaded[0])
         return samples
 
+    def _load_together(self, dataset: Any, keys: list[Any]) -> tuple[Any, bool]:
+        """Returns the result of ``__getitems__`` or None, and whether it has drawn random numbers.
+
+        Each of its samples may depend on all keys, as by its padding.
+        """
+        if not getattr(dataset, "__getitems__", None):
+            return None, False
+        self.generators.seed("samples", self.session.steps, self.session.task.has_other_seeds)
+        before = self.generators.fingerprint()
+        return dataset.__getitems__(keys), self.generators.fingerprint() != before
+
     def _start_batch(self, batch: Batch) -> None:
-        """Gives the step the same seed on all ranks, whatever the script has seeded or drawn."""
-        session = self.session
-        if session.is_training and not session.is_suspended:
-            self.generators.seed("step", session.steps, session.task.has_other_seeds)
-            self.generators.mark()
-            session.batch_sizes.appendleft(batch.size)
-            if self._is_for_training:
-                session.step.batches.append(batch)
+        self.session.start_batch(batch, is_recorded=self._is_for_training)
+
+    def _measured(self, collated: Any) -> Any:
+        if self._is_for_training and not self.session.is_suspended:
+            self.session.measure(Stage.BATCH, collated)
+        return collated
 
     @property
     def _is_for_training(self) -> bool:

@@ -26,6 +26,10 @@ class Models:
         """Adds a new module."""
         self._modules[next(self._numbers)] = module
 
+    def modules(self) -> list[nn.Module]:
+        """Returns all modules that still exist."""
+        return list(self._modules.values())
+
     def tensors(self) -> dict[torch.Tensor, str]:
         """Returns each parameter and buffer with its name, which is equal on all ranks.
 

@@ -3,6 +3,8 @@
 Most results become constant, so dropout drops nothing. Outside a module, noise with one row for
 each sample gets one value for each position in the whole batch. Otherwise, the generator of a GAN
 would have the same gradient for every sample, and so would agree even if it were not averaged.
+``Session.batches`` has those positions, which may be any rows of the batch. A piece of a divided
+call gets its rows of the undivided function's numbers from ``Session.replay``.
 
 A script without a ``DataLoader`` may draw its batches, so its draws outside a module keep their
 results, except for dropout and for functions such as ``randn_like``.
@@ -13,6 +15,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from statistics import NormalDist
 from typing import Any
 
 import numpy
@@ -20,32 +23,31 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hora.cli.verify.records import Draw, Reason
+from hora.cli.verify.worker.random_operators import Arguments, Rule, rule_for
 from hora.cli.verify.worker.session import Session, patch
-from hora.torch.loader.passes import divide
 
-_CONSTANT = 0.5
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples are evenly distributed modulo 1
 _MAX_DRAWS = 200_000  # between two batches or steps
-_DROPOUT_ARGUMENTS = "dropout", "dropout_p"  # of the fused kernels for attention and RNNs
-_DROPOUT = "bernoulli_", "native_dropout"
-_NUMPY_FUNCTIONS = (
-    "normal", "rand", "randint", "randn", "random", "random_sample", "standard_normal", "uniform",
-)  # fmt: skip
+_DROPOUT = "bernoulli_", "native_dropout", "_fused_dropout"
 
-Arguments = dict[str, Any]
+Array = numpy.ndarray[Any, Any]
 
 
 def install(session: Session) -> None:
     """Patches NumPy's global functions, and registers the hooks that ``FixedNoise`` needs."""
-    for name in _NUMPY_FUNCTIONS:
-        patch(numpy.random, name)(functools.partial(_draw_with_numpy, session))
+    if session.task.keeps_noise:
+        return
+    for name, value_at in _NUMPY_FUNCTIONS.items():
+        patch(numpy.random, name)(functools.partial(draw_with_numpy, session, value_at))
     torch.nn.modules.module.register_module_parameter_registration_hook(
-        lambda *_: session.batch_sizes.clear()  # a new model needs its random initial values
+        lambda *_: session.batches.clear()  # a new model needs its random initial values
     )
 
 
 class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """The mode that replaces the results of PyTorch's random operations."""
+
+    supports_higher_order_operators = True
 
     def __init__(self, session: Session) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -56,49 +58,68 @@ class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(
         self, function: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
-        kwargs = kwargs or {}
-        names, is_random, has_dropout = _describe(function)
-        if has_dropout:
-            args = [
-                0.0 if x in _DROPOUT_ARGUMENTS else y for x, y in zip(names, args, strict=False)
-            ]
-            kwargs = {x: 0.0 if x in _DROPOUT_ARGUMENTS else y for x, y in kwargs.items()}
-        if has_dropout or not is_random:
+        session, kwargs = self._session, kwargs or {}
+        is_higher_order = isinstance(function, torch._ops.HigherOrderOperator)
+        if session.task.keeps_noise or is_higher_order or (rule := rule_for(function)) is None:
             return function(*args, **kwargs)
-        session, name = self._session, function.overloadpacket.__name__
+        if rule.is_composite:
+            with self:
+                return function.decompose(*args, **kwargs)
+        arguments = rule.defaults | dict(zip(rule.parameters, args, strict=False)) | kwargs
+
+        def run(**changes: Any) -> Any:
+            changed = [changes.pop(x, y) for x, y in zip(rule.parameters, args, strict=False)]
+            return function(*changed, **kwargs | changes)
+
+        if rule.without_noise is not None:
+            if changes := rule.without_noise(arguments):
+                session.count_noise()
+            with _without_advancing(arguments.get("generator")):
+                return run(**changes)
         if session.is_suspended:  # only the global generator has the seed of the sample
-            return function(
-                *args, **{x: None if x == "generator" else y for x, y in kwargs.items()}
-            )
-        arguments = dict(zip(names, args, strict=False)) | kwargs
-        is_parameter = name.endswith("_") and isinstance(args[0], torch.nn.Parameter)
-        fill = _FILLS.get(name.rstrip("_").removesuffix("_like"))
-        if fill is None or is_parameter or not self._is_in_step(name):
-            result = function(*args, **kwargs)
-            if not is_parameter and isinstance(result, torch.Tensor):
-                session.step.draws.add(Draw(f"torch.{name} with the shape {list(result.shape)}"))
+            return run(generator=None) if arguments.get("generator") else run()
+        return self._draw(rule, arguments, run)
+
+    def _draw(self, rule: Rule, arguments: Arguments, run: Callable[[], Any]) -> Any:
+        session, name = self._session, rule.name
+        if name.endswith("_") and isinstance(arguments.get("self"), torch.nn.Parameter):
+            return run()
+        session.count_noise()
+        # Inside a module, the results are constant, and too large to keep.
+        is_constant = session.forward_depth and rule.fill is not None and name != "randperm"
+        if (replay := session.replay) is None or is_constant:
+            return self._draw_alone(rule, arguments, run)
+        if replay.is_recording:
+            replay.record(name, result := self._draw_alone(rule, arguments, run))
+        else:
+            with _without_advancing(arguments.get("generator")):
+                replay.repeat(name, result := run())
+        return result
+
+    def _draw_alone(self, rule: Rule, arguments: Arguments, run: Callable[[], Any]) -> Any:
+        session, name = self._session, rule.name
+        if rule.fill is None or not self._is_in_step(name):
+            result = run()
+            shape = f" with the shape {list(result.shape)}" if torch.is_tensor(result) else ""
+            session.step.draws.add(Draw(f"torch.{name}{shape}"))
             return result
         self._count_draw(name)
-        with _without_advancing(kwargs.get("generator")):  # by a count that depends on the part
-            result = function(*args, **kwargs)
-        fill(result, arguments, functools.partial(self._quantile, name))
+        with _without_advancing(arguments.get("generator")):
+            result = run()
+        rule.fill(result, arguments, functools.partial(self._quantiles, name))
         return result
 
     def _is_in_step(self, name: str) -> bool:
         session = self._session
         is_never_a_batch = name in _DROPOUT or name.endswith("_like")
         is_in_training = session.is_training and is_never_a_batch
-        return bool(session.forward_depth or session.batch_sizes or is_in_training)
+        return bool(session.forward_depth or session.batches or is_in_training)
 
-    def _quantile(self, name: str, result: torch.Tensor) -> torch.Tensor | None:
-        """Returns a number between 0 and 1 for each row, or None if the rows are no samples."""
+    def _quantiles(self, name: str, result: torch.Tensor) -> torch.Tensor | None:
         if result.dim() < 2 or name.endswith("_like"):
             return None
-        if (rows := _rows_in_batch(self._session, len(result))) is None:
-            return None
-        values = [(row + 1) * _GOLDEN_RATIO % 1 for row in rows]
-        shape = [-1] + [1] * (result.dim() - 1)
-        return torch.tensor(values, dtype=torch.float64, device="cpu").reshape(shape)
+        values = _quantiles_of_rows(self._session, result.shape)
+        return None if values is None else torch.from_numpy(values)
 
     def _count_draw(self, name: str) -> None:
         place = self._session.steps, len(self._session.step.batches)
@@ -114,113 +135,81 @@ class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 @contextmanager
 def _without_advancing(generator: torch.Generator | None) -> Iterator[None]:
-    """Restores a generator, or else the default ones, at the end of the block."""
+    """Restores a generator, or else the default ones, because a draw's size depends on the part."""
     generators = [generator or torch.default_generator]
     if generator is None and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         generators.append(torch.cuda.default_generators[torch.cuda.current_device()])
-    states = [each.get_state() for each in generators]
+    states = [(each, each.get_state()) for each in generators]
     yield
-    for each, state in zip(generators, states, strict=True):
+    for each, state in states:
         each.set_state(state)
 
 
-@functools.cache
-def _describe(function: Any) -> tuple[list[str], bool, bool]:
-    """Returns an operator's argument names, and whether it is random and has built-in dropout."""
-    names = [argument.name for argument in function._schema.arguments]
-    is_random = torch.Tag.nondeterministic_seeded in function.tags
-    return names, is_random, any(name in _DROPOUT_ARGUMENTS for name in names)
-
-
-def _rows_in_batch(session: Session, count: int) -> Sequence[int] | None:
-    """Returns the positions of ``count`` rows in a recent batch, if they are a part or all."""
-    for size in () if session.forward_depth else session.batch_sizes:
-        part = divide(list(range(size)), session.rank, session.task.size).keys
-        if count in (len(part), size):
-            return part if count == len(part) else range(size)
+def _quantiles_of_rows(session: Session, shape: Sequence[int]) -> Array | None:
+    """Returns a number between 0 and 1 for each row, if the rows are a recent part or batch."""
+    for batch in () if session.forward_depth else session.batches:
+        is_whole = session.uses_data_parallel and not batch.is_wrapped
+        for positions in range(batch.size) if is_whole else batch.positions, range(batch.size):
+            if len(positions) == shape[0]:
+                values = (numpy.array(positions) + 1) * _GOLDEN_RATIO % 1
+                return values.reshape([-1] + [1] * (len(shape) - 1))
     return None
 
 
-def _draw_with_numpy(
-    session: Session, original: Callable[..., Any], *args: Any, **kwargs: Any
+def draw_with_numpy(
+    session: Session,
+    value_at: Callable[..., Array],
+    original: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
-    """Draws one value for each sample of a batch. Other results stay as they are."""
+    """Gives each sample of a batch its quantile of the distribution. Other results stay random."""
     if session.is_suspended or not session.is_training:
         return original(*args, **kwargs)
-    state = numpy.random.get_state()
+    state, replay = numpy.random.get_state(), session.replay
     result = original(*args, **kwargs)
-    if not isinstance(result, numpy.ndarray) or result.ndim == 0 or result.size == 0:
-        return result
-    if (rows := _rows_in_batch(session, len(result))) is None:
-        return result
-    for index, row in enumerate(rows):
-        numpy.random.seed(row)
-        result[index] = original(*args, **kwargs).flat[0]
-    numpy.random.set_state(state)
+    if replay is not None and not replay.is_recording:
+        return replay.repeat_numpy(result)
+    is_array = isinstance(result, numpy.ndarray) and result.ndim and result.size
+    if is_array and (quantiles := _quantiles_of_rows(session, result.shape)) is not None:
+        session.count_noise()
+        numpy.random.set_state(state)
+        result[...] = value_at(quantiles, *args, **kwargs)
+    if replay is not None:
+        replay.record_numpy(result)
     return result
 
 
-# Each of the following functions overwrites the result of an operator.
-Quantile = Callable[[torch.Tensor], torch.Tensor | None]
+# Each of these functions takes the quantiles, and then the arguments of NumPy's function.
+def _standard_uniform(quantiles: Array, *_: Any, **__: Any) -> Array:
+    return quantiles
 
 
-def _uniform(result: torch.Tensor, arguments: Arguments, quantile: Quantile) -> None:
-    low, high, share = arguments.get("from", 0), arguments.get("to", 1), quantile(result)
-    _assign(result, low + (high - low) * (_CONSTANT if share is None else share))
+def _standard_normal(quantiles: Array, *_: Any, **__: Any) -> Array:
+    return numpy.asarray(numpy.vectorize(NormalDist().inv_cdf)(quantiles))
 
 
-def _normal(result: torch.Tensor, arguments: Arguments, quantile: Quantile) -> None:
-    share = quantile(result)
-    value = _CONSTANT if share is None else torch.special.ndtri(share).to(result.device)
-    _assign(result, arguments.get("mean", 0) + arguments.get("std", 1) * value)
+def _normal(quantiles: Array, loc: Any = 0, scale: Any = 1, *_: Any, **__: Any) -> Array:
+    return numpy.asarray(numpy.asarray(loc) + numpy.asarray(scale) * _standard_normal(quantiles))
 
 
-def _integer(result: torch.Tensor, arguments: Arguments, _quantile: Quantile) -> None:
-    _assign(result, (arguments.get("low", 0) + arguments["high"]) // 2)
+def _uniform(quantiles: Array, low: Any = 0, high: Any = 1, *_: Any, **__: Any) -> Array:
+    return numpy.asarray(numpy.asarray(low) * (1 - quantiles) + numpy.asarray(high) * quantiles)
 
 
-def _permutation(result: torch.Tensor, _arguments: Arguments, _quantile: Quantile) -> None:
-    _assign(result, torch.arange(len(result)))
+def _integer(quantiles: Array, low: Any, high: Any = None, *_: Any, **__: Any) -> Array:
+    bounds = (0, low) if high is None else (low, high)
+    return numpy.floor(_uniform(quantiles, *bounds))
 
 
-def _bernoulli(result: torch.Tensor, arguments: Arguments, _quantile: Quantile) -> None:
-    is_in_place = result is arguments["self"]
-    probability: Any = arguments.get("p", 0.5 if is_in_place else arguments["self"])
-    _assign(result, probability > 0)
-
-
-def _dropout(result: Sequence[torch.Tensor], arguments: Arguments, _quantile: Quantile) -> None:
-    if arguments["train"] is not False and arguments["p"] < 1:
-        _assign(result[0], arguments["input"] / (1 - arguments["p"]))
-        _assign(result[1], 1)
-
-
-def _multinomial(result: torch.Tensor, arguments: Arguments, _quantile: Quantile) -> None:
-    count = 1 if arguments.get("replacement") else arguments["num_samples"]
-    order = arguments["self"].argsort(dim=-1, descending=True, stable=True)
-    _assign(result, order[..., :count])
-
-
-def _exponential(result: torch.Tensor, arguments: Arguments, _quantile: Quantile) -> None:
-    _assign(result, 1 / arguments.get("lambd", 1))
-
-
-def _assign(result: torch.Tensor, value: torch.Tensor | float) -> None:
-    if isinstance(value, torch.Tensor):
-        result.copy_(value)
-    else:
-        result.fill_(value)
-
-
-_FILLS: dict[str, Callable[[Any, Arguments, Quantile], None]] = {
-    "bernoulli": _bernoulli,
-    "exponential": _exponential,
-    "multinomial": _multinomial,
-    "native_dropout": _dropout,
+_NUMPY_FUNCTIONS: dict[str, Callable[..., Array]] = {
     "normal": _normal,
-    "rand": _uniform,
+    "rand": _standard_uniform,
     "randint": _integer,
-    "randn": _normal,
-    "randperm": _permutation,
+    "randn": _standard_normal,
+    "random": _standard_uniform,
+    "random_sample": _standard_uniform,
+    "standard_normal": _standard_normal,
     "uniform": _uniform,
 }

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
 import torch
 
+from hora.cli.verify.records import Statistics
 from hora.cli.verify.worker.session import Session, patch
 from hora.torch.sync_batch_norm import SyncBatchNorm
 
 Tensor = torch.Tensor
+_MIN_VALUES = 16  # of a channel, for a mean whose error is small
 
 
 def install(session: Session) -> None:
     """Patches batch normalization and autocast, and turns off compilation."""
     torch.compiler.set_stance("force_eager")  # compiled code would bypass the patches
-    patch(torch, "batch_norm")(_with_running_statistics)
+    patch(torch, "batch_norm")(_Normalization(session).batch_norm)
     patch(torch, "set_float32_matmul_precision")(lambda *_, **__: None)
 
     @patch(SyncBatchNorm, "_sync_batch_norm")
@@ -25,7 +28,7 @@ def install(session: Session) -> None:
     ) -> tuple[Tensor, Tensor, Tensor]:
         weight, bias, eps = arguments
         mean, variance = _statistics(input, layer.running_mean, layer.running_var)
-        result = torch.batch_norm(input, weight, bias, mean, variance, False, 0.0, eps, False)
+        result = torch.batch_norm(input, weight, bias, mean, variance, True, 0.0, eps, False)
         return result, mean.clone(), variance.clone()
 
     @patch(torch.autocast, "__init__")
@@ -42,20 +45,48 @@ def install(session: Session) -> None:
         original(context, device_type, dtype, enabled, cache_enabled)
 
 
-def _with_running_statistics(  # noqa: PLR0917 - the signature of torch.batch_norm
-    original: Callable[..., Tensor],
-    input: Tensor,
-    weight: Tensor | None,
-    bias: Tensor | None,
-    running_mean: Tensor | None,
-    running_var: Tensor | None,
-    training: bool,
-    *args: Any,
-    **kwargs: Any,
-) -> Tensor:
-    # SyncBatchNorm writes to its buffers afterward, so the backward pass needs copies.
-    mean, variance = (each.clone() for each in _statistics(input, running_mean, running_var))
-    return original(input, weight, bias, mean, variance, False, *args, **kwargs)
+class _Normalization:
+    """Batch normalization with constant statistics, so that the samples stay independent.
+
+    The first step uses the running statistics. Their initial values normalize nothing, so the
+    gradients of a deep model may vanish. Each trained layer therefore gets new ``Statistics`` after
+    that step, which the reference measures in the layer's next input.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._measured = dict(session.task.statistics or {})
+
+    def batch_norm(  # noqa: PLR0917 - the signature of torch.batch_norm
+        self,
+        original: Callable[..., Tensor],
+        input: Tensor,
+        weight: Tensor | None,
+        bias: Tensor | None,
+        running_mean: Tensor | None,
+        running_var: Tensor | None,
+        training: bool,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Tensor:
+        # SyncBatchNorm writes to its buffers afterward, so the backward pass needs copies.
+        mean, variance = (each.clone() for each in _statistics(input, running_mean, running_var))
+        session = self._session
+        if training and (key := session.perturbed.get(weight)):
+            if key not in self._measured and session.task.statistics is None:
+                self._measured[key] = session.step.statistics[key] = _measure(input)
+            if key in self._measured:
+                means, pooled_variance = self._measured[key]
+                mean, variance = mean.new_tensor(means), variance.fill_(pooled_variance)
+        return original(input, weight, bias, mean, variance, False, *args, **kwargs)
+
+
+def _measure(input: Tensor) -> Statistics:
+    """Returns statistics that also suit other batches, even if this one is short."""
+    values = input.detach().transpose(0, 1).flatten(1).float().nan_to_num(0, 0, 0)
+    means = values.mean(1) if values.shape[1] >= _MIN_VALUES else values.new_zeros(len(values))
+    variance = float((values - means[:, None]).square().mean())
+    return means.tolist(), variance if 0 < variance < math.inf else 1.0
 
 
 def _statistics(

@@ -19,26 +19,27 @@ from hora.torch.loader.generators import GLOBAL_GENERATORS, preserving_states
 _KINDS = random.Random, numpy.random.RandomState, numpy.random.Generator
 
 
-def seed_globals(seed: int) -> None:
-    """Does what ``hvd.set_seed`` does."""
-    random.seed(seed)
-    numpy.random.seed(seed)
-    torch.manual_seed(seed)
+def created_generators() -> list[Any]:
+    """Returns the objects of ``random`` and NumPy that are generators."""
+    return [each for each in gc.get_objects() if type(each) in _KINDS]
 
 
 class Generators:
-    """The generators of this process. Not thread-safe."""
+    """The generators of this process. Not thread-safe. ``keeps_seeds`` turns ``seed`` off."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, keeps_seeds: bool) -> None:
+        self._keeps_seeds = keeps_seeds
         self._created: list[Any] = []
         self._states: set[Draw] = set()  # at the latest mark
 
     def search(self) -> None:
         """Finds the generators that exist now, such as those of an augmentation library."""
-        self._created = [each for each in gc.get_objects() if type(each) in _KINDS]
+        self._created = created_generators()
 
     def seed(self, *key: object) -> None:
         """Gives all generators on the CPU a seed that depends only on ``key``."""
+        if self._keeps_seeds:
+            return
         seed = crc32(ascii(key).encode())
         random.seed(seed)
         numpy.random.seed(seed)
@@ -51,14 +52,20 @@ class Generators:
 
     def mark(self) -> set[Draw]:
         """Returns the generators of ``random`` and NumPy that have advanced since the last call."""
+        before, self._states = self._states, self._current_states()
+        return self._states - before
+
+    def fingerprint(self) -> object:
+        """Returns a value that changes with every draw on the CPU."""
+        return self._current_states(), GLOBAL_GENERATORS["torch"].get_state()
+
+    def _current_states(self) -> set[Draw]:
         states: list[tuple[str, Any]] = [
             ("random", random.getstate()),
             ("numpy.random", numpy.random.get_state()),
         ]
         states += map(_state_of, self._created)
-        before = self._states
-        self._states = {Draw(name, crc32(pickle.dumps(state))) for name, state in states}
-        return self._states - before
+        return {Draw(name, crc32(pickle.dumps(state))) for name, state in states}
 
     @contextmanager
     def seeded(self, *key: object) -> Iterator[None]:

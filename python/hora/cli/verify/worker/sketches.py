@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 from zlib import crc32
 
 import numpy
 import torch
 
-from hora.cli.verify.records import Sketch
+from hora.cli.verify.records import Measurement, Sketch
 
 # The error of an estimated norm is about 1 / sqrt(2 * width), or 6%. The width is prime, so that
 # it does not divide the row length of a matrix.
@@ -56,6 +56,30 @@ def checksum(value: Any, start: int = 0) -> int:
     for item in value[:_MAX_ITEMS] if isinstance(value, list | tuple) else ():
         start = checksum(item, start)
     return start
+
+
+def named_tensors(value: Any, name: str = "") -> Iterator[tuple[str, torch.Tensor]]:
+    """Yields the tensors in a nested value, each with its indices and keys, as in ``[0]['x']``."""
+    if isinstance(value, torch.Tensor):
+        yield name, value
+    elif isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from named_tensors(item, f"{name}[{key!r}]")
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value[:_MAX_ITEMS]):
+            yield from named_tensors(item, f"{name}[{index}]")
+
+
+def measure(tensor: torch.Tensor) -> Measurement | None:
+    """Returns the tensor's measurement, or None if it is not a dense tensor with values."""
+    if type(tensor) is not torch.Tensor or tensor.is_nested or tensor.layout is not torch.strided:
+        return None
+    try:
+        chunks = torch.split(_flattened(tensor), _WIDTH * _ROWS)
+        squares = float(sum(each.double().square().sum() for each in chunks))
+    except RuntimeError:  # a tensor without storage, as under torch.vmap
+        return None
+    return Measurement(tuple(tensor.shape), squares)
 
 
 def _flattened(tensor: torch.Tensor) -> torch.Tensor:

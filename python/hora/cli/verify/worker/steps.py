@@ -1,4 +1,4 @@
-"""Records the gradients of each step, and then undoes the step's change of the parameters."""
+"""Records each step, and then undoes its change of the parameters."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from hora.cli.verify.records import Reason, Summary
+from hora.cli.verify.records import MANUAL, Reason, Sketch, Stage, Summary
+from hora.cli.verify.worker.parameters import perturb
 from hora.cli.verify.worker.session import Session, patch
-from hora.cli.verify.worker.sketches import checksum, sketch
+from hora.cli.verify.worker.sketches import checksum, named_tensors, sketch
 
 # The numbers of backward passes without a step after which the run ends.
 _MAX_PASSES = 2000
@@ -59,6 +60,7 @@ class _Recorder:
         self._saved: dict[torch.Tensor, torch.Tensor] = {}  # the values before the step
         self._stepped: set[str] = set()  # the names of the parameters that had a step
         self._names: list[str] = []  # of the parameters of this step
+        self._before_forward: dict[torch.Tensor, Sketch] | None = None  # of the first step
 
     def create_module(
         self, original: Callable[..., None], module: nn.Module, /, *args: Any, **kwargs: Any
@@ -68,19 +70,28 @@ class _Recorder:
 
     def create_optimizer(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)
-        self._has_optimizer = self._session.is_training = True
+        if not self._session.task.has_manual_steps:
+            self._has_optimizer = self._session.is_training = True
 
     def call_module(
         self, original: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any
     ) -> Any:
         session = self._session
-        if not (session.forward_depth or session.is_suspended) and torch.is_grad_enabled():
+        is_outermost = not (session.forward_depth or session.is_suspended or session.trial)
+        is_recorded, name = is_outermost and torch.is_grad_enabled(), type(module).__name__
+        if is_outermost and session.is_training and self._before_forward is None:
+            self._before_forward = {each: sketch(each) for each in session.models.tensors()}
+        if is_recorded:
             session.step.inputs.add(checksum((args, kwargs)))
+            session.measure(Stage.INPUT, dict(enumerate(args)) | kwargs, name)
         session.forward_depth += 1
         try:
-            return original(module, *args, **kwargs)
+            output = original(module, *args, **kwargs)
         finally:
             session.forward_depth -= 1
+        if is_recorded:
+            session.measure(Stage.OUTPUT, output, name)
+        return output
 
     def backward(
         self, original: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any
@@ -88,6 +99,8 @@ class _Recorder:
         session = self._session
         session.is_training = True
         session.step.inputs.add(checksum(tensors))
+        roots = (each for _, each in named_tensors(tensors) if each.numel() == 1)
+        session.step.losses += [each.item() for each in roots]
         if not self._has_optimizer and not self._saved:
             self._save(each for each in session.models.tensors() if each.requires_grad)
         self._passes += 1
@@ -99,7 +112,8 @@ class _Recorder:
                 "A GradScaler skips the steps whose gradients are not finite.",
             )
         is_constant = isinstance(tensors, torch.Tensor) and not tensors.requires_grad
-        session.hint = _CONSTANT_LOSS if is_constant and session.task.is_distributed else ""
+        is_wrapped = any(batch.is_wrapped for batch in session.batches)
+        session.hint = _CONSTANT_LOSS if is_constant and is_wrapped else ""
         original(tensors, *args, **kwargs)
 
     def clip(
@@ -114,7 +128,7 @@ class _Recorder:
     ) -> None:
         if self._saved and not self._has_optimizer:
             parameters: list[torch.Tensor] = [x for x in module.parameters() if not is_lazy(x)]
-            self._record_start("manual", parameters)
+            self._record_start(MANUAL, parameters)
             self._record_gradients(parameters)
             self._finish(parameters)
         original(module, *args, **kwargs)
@@ -169,7 +183,14 @@ class _Recorder:
             step.initial = list(map(_summary, self._names, values))
         if session.steps == 0:
             held = set(parameters)
-            step.others = [_summary(name, x) for x, name in tensors.items() if x not in held]
+            summaries = {x: _summary(name, self._saved.get(x, x)) for x, name in tensors.items()}
+            step.others = [summary for x, summary in summaries.items() if x not in held]
+            before, self._before_forward = self._before_forward, {}
+            step.changed = {
+                name
+                for x, (name, _, values) in summaries.items()
+                if before and not (x in before and (before[x] == values).all())
+            }
 
     def _record_gradients(self, parameters: list[torch.Tensor], scale: float = 1.0) -> None:
         self._session.step.gradients = [
@@ -190,6 +211,10 @@ class _Recorder:
             session.step.updated = [_summary(name, each) for each, name in changing]
         for parameter, value in self._saved.items():
             parameter.data.copy_(value)
+        for index, parameter in enumerate(parameters):
+            if parameter in self._saved and parameter not in session.perturbed:
+                session.perturbed[parameter] = f"{session.steps}.{index}"
+                perturb(parameter, (session.steps, index))
         self._saved, self._passes = {}, 0
         session.finish_step()
 

@@ -1,0 +1,169 @@
+"""The causes for which a call of ``data_parallel`` differs from its undivided function."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+import numpy
+
+from hora.cli.verify import distances
+from hora.cli.verify.difference import Cause, Difference, listed
+from hora.cli.verify.records import CallDifference, Run, Sketch, TermGradient
+
+_INTERACTION_REMEDY = (
+    "Return the rows, and combine them after the call, as for mixup or a contrastive, Dice or "
+    "load-balancing loss. Inside the call, take any statistic of the batch from hvd.batch_mean or "
+    "hvd.batch_sum. Pass each tensor with rows, and any row numbers, as an argument. If the "
+    "function pads its rows to the largest one, as a detector does, give them one size before the "
+    "call"
+)
+
+
+def differing_calls(run: Run, indices: Iterable[int]) -> list[list[CallDifference]]:
+    """Returns the ranks' records of each call that differs in these steps, the largest first."""
+    found = []
+    for index in indices:
+        by_rank = [process.steps[index].call_differences for process in run.processes]
+        names = (name for name in by_rank[0] if all(name in each for each in by_rank))
+        found += [[each[name] for each in by_rank] for name in names]
+    return sorted(found, key=lambda calls: -calls[0].distance)
+
+
+def call_cause(calls: Sequence[CallDifference]) -> Cause | None:
+    """Returns the cause for the ranks' records of one call, unless rounding may explain them."""
+    first = calls[0]
+    if first.shapes:
+        return wrong_out_dim(first)
+    cause = _padding(calls) or _totals(calls)
+    if first.distance > first.tolerance / 10 or cause is not None:
+        cause = _padding(calls) or _wrong_in_dim(first) or cause or _interaction(first)
+        amount = f" by {first.distance:.2g} of its norm" if first.distance < math.inf else ""
+        symptom = f"The {first.result} of {first.function} differs from the undivided one{amount}"
+        return Cause(f"{symptom}. {cause.text}", cause.remedy)
+    return None
+
+
+def wrong_out_dim(call: CallDifference) -> Cause:
+    """Returns the cause of a result whose parts had the number of their rows only by chance."""
+    whole, joined = map(list, call.shapes)
+    return Cause(
+        f"data_parallel has joined the {call.result} of {call.function} in a wrong dimension. It "
+        f"has the shape {joined}, but {whole} in the undivided call",
+        "Give the dimension of its rows with out_dims, or None if it has no rows",
+    )
+
+
+def loss_cause(difference: Difference) -> Cause | None:
+    """Returns a cause after the calls, for a script that agrees on one rank."""
+    if names := sorted(difference.actual.used_padding):
+        return Cause(
+            f"The loss depends on the padding: it uses the padded positions of the "
+            f"{listed(names)}, which data_parallel fills with zeros",
+            "Exclude these positions after the call, as with the mask or ignore_index, or remove "
+            "mask",
+        )
+    factor = distances.constant_factor(difference.expected, difference.actual)
+    ranks = len(difference.converted.processes)
+    if factor and any(math.isclose(factor, x, rel_tol=0.01) for x in (ranks, 1 / ranks)):
+        return Cause(
+            f"The gradients are {factor:.3g} times those of the reference, on {ranks} ranks",
+            "A divided call returns the result of the whole batch, so neither multiply nor divide "
+            "the loss by hvd.size()",
+        )
+    return None
+
+
+def _padding(calls: Sequence[CallDifference]) -> Cause | None:
+    if not any(each.depends_on_padding for each in calls):
+        return None
+    return Cause(
+        "The function depends on the padding: the same rows give other results after mask has "
+        "removed their surplus padding",
+        "Remove mask, or keep the padding from changing a result. Apply the mask in each "
+        "attention, convolution, recurrent layer and mean over the positions",
+    )
+
+
+def _wrong_in_dim(call: CallDifference) -> Cause | None:
+    if not call.in_dims:
+        return None
+    changes = listed(
+        [
+            f"{name} is not divided" if dim is None else f"{name} is divided in dimension {dim}"
+            for name, dim in call.in_dims.items()
+        ]
+    )
+    return Cause(
+        f"The call divides a wrong dimension: the parts give the undivided results if {changes}",
+        "Give the dimension of the rows with in_dims and out_dims, and None for a value without "
+        "rows",
+    )
+
+
+def _totals(calls: Sequence[CallDifference]) -> Cause | None:
+    """Fits the gradient of each undivided total with those of its pieces."""
+    pieces = [terms for each in calls for terms in each.piece_terms]
+    wholes = calls[0].whole_terms
+    if any(len(each) != len(wholes) for each in pieces):
+        return None
+    for number, whole in enumerate(wholes):
+        parts = [each[number] for each in pieces]
+        if whole.gradient is None or not numpy.isfinite(whole.gradient).all():
+            continue
+        name = whole.call + f" (tensor {number + 1} of {len(wholes)})" * (len(wholes) > 1)
+        if cause := _total(name, whole.gradient, parts, calls[0].tolerance):
+            return cause
+    return None
+
+
+def _total(
+    name: str, whole: Sketch, parts: Sequence[TermGradient], tolerance: float
+) -> Cause | None:
+    def explains(weights: Sketch) -> bool:
+        error = numpy.linalg.norm(columns @ weights - whole)
+        return bool(error <= tolerance * numpy.linalg.norm(whole))
+
+    gradients = [whole * 0 if each.gradient is None else each.gradient for each in parts]
+    columns = numpy.nan_to_num(numpy.stack(gradients, 1), nan=0, posinf=0, neginf=0)
+    counts, is_mean = numpy.array([each.weight for each in parts]), parts[0].call == "batch_mean"
+    if explains(counts / (counts.sum() or 1) if is_mean else counts):
+        return None
+    if is_mean and explains(numpy.ones(len(parts))):
+        return Cause(f"The value of {name} is a sum over the rows", "Use hvd.batch_sum for it")
+    weights = numpy.linalg.lstsq(columns, whole, rcond=None)[0]
+    if not explains(weights) or abs(weights.sum() - 1) > 10 * tolerance:
+        return Cause(
+            f"The rows interact: the value of {name} is no sum or mean of independent rows",
+            _INTERACTION_REMEDY,
+        )
+    if not is_mean:
+        return Cause(
+            f"The value of {name} is a mean over the rows",
+            "Use hvd.batch_mean for it, with the number of its terms as the count",
+        )
+    given, needed = (
+        listed([f"{each:.1%}" for each in x])
+        for x in (counts / (counts.sum() or 1), weights.clip(0))
+    )
+    return Cause(
+        f"The count of {name} is wrong. It gives the parts the weights {given}, but the undivided "
+        f"mean gives them {needed}",
+        "Pass the divisor of the part's mean: the number of labels that are not ignored, or the "
+        "sum of their class weights. For a causal model of Transformers, that is\n"
+        "  (labels[:, 1:] != -100).sum()",
+    )
+
+
+def _interaction(call: CallDifference) -> Cause:
+    if any(each.gradient is None for each in call.whole_terms):
+        return Cause(
+            "The function combines a value without a gradient, so hora verify cannot tell a wrong "
+            "count from rows that interact",
+            "Pass the divisor of the part's mean as the count of hvd.batch_mean, and use "
+            "hvd.batch_sum only for a sum. Compute any other value after the call",
+        )
+    return Cause(
+        "The rows interact: a row's result depends on the other rows, or on its row number",
+        _INTERACTION_REMEDY,
+    )

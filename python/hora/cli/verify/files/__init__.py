@@ -1,0 +1,6 @@
+"""Gives the processes of a run a private, copy-on-write view of the file system.
+
+``tracer`` stops a process at each system call that takes a path, by means of ``ptrace`` and the
+``seccomp`` filter. ``system_calls`` lists those calls, and ``redirection`` replaces their paths by
+those of the ``overlay``. Only ``downloads`` writes outside the run's temporary folders.
+"""

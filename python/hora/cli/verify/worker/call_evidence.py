@@ -1,0 +1,285 @@
+"""Measures the difference of a divided call, and runs the function again to find its cause."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import numpy
+import torch
+from torch import nn
+
+from hora.cli.verify import call_causes
+from hora.cli.verify.distances import tolerance_for
+from hora.cli.verify.records import CallDifference, TermGradient
+from hora.cli.verify.worker.session import Session
+from hora.cli.verify.worker.sketches import sketch
+from hora.cli.verify.worker.trials import Term, Trial, Trials
+from hora.torch.divided.arguments import Arguments, Leaf
+from hora.torch.divided.division import Division, Piece
+from hora.torch.divided.leaves import ARRAYS, Samples
+from hora.torch.divided.options import Options, dim_of, position_dim_of
+from hora.torch.operations.autograd import graph_nodes
+from hora.torch.parts.containers import Path, flatten, path_text
+
+_ROUNDING = 2e-6  # the relative distance that float32 explains
+_SMALLEST_VALUE = 1e-3  # a smaller result counts as this large, because it may be a cancellation
+_MIN_SHARE = 1 / 30  # of a distance; an experiment that leaves less of it has removed its cause
+_MAX_LEAVES = 8  # the arguments for which other dimensions are tried
+
+
+def piece_rows(division: Division, piece: Piece) -> Sequence[int]:
+    """Returns the rows of the batch that a piece has."""
+    return division.part.positions[piece.first : piece.first + piece.size]
+
+
+class Experiments:
+    """Runs the function of one call on other rows and with other padding, in this process alone."""
+
+    def __init__(
+        self,
+        trials: Trials,
+        whole: Trial,
+        options: Options,
+        arguments: Arguments,
+        division: Division,
+    ) -> None:
+        self._trials, self._whole = trials, whole
+        self._options, self._arguments, self._division = options, arguments, division
+        self._total = division.part.total
+        self._real = _real_positions(options, arguments, self._total)
+
+    def record(
+        self, session: Session, function: str, results: dict[Any, Any], *, has_other_draws: bool
+    ) -> None:
+        """Records the result that differs most, unless the step already has a similar one."""
+        measured = []
+        for path, value in results.items():
+            if path in self._whole.results:
+                expected = self._whole.results[path]
+                measured.append((self._distance(path, expected, value, range(self._total)), path))
+                self._watch_padding(session, function, path, value)
+        distance, path = max(measured, key=lambda each: each[0], default=(0.0, ()))
+        known = session.step.call_differences.get(function)
+        if distance <= (_ROUNDING if known is None else 2 * known.distance):
+            return
+        tolerance = tolerance_for(has_16_bits=session.models.has_16_bits())
+        name = path_text("result", path)
+        found = CallDifference(function, name, distance, tolerance, has_other_draws)
+        expected, actual = self._whole.results[path], results[path]
+        if isinstance(actual, ARRAYS) and isinstance(expected, ARRAYS):
+            dim = dim_of("out_dims", self._options.out_dims, path)
+            if dim is not None and actual.shape != expected.shape:
+                has_rows = -expected.ndim <= dim < expected.ndim
+                if not (has_rows and expected.shape[dim] == self._total):
+                    found.shapes = tuple(expected.shape), tuple(actual.shape)
+                    session.hint = "\n\n{}. {}.".format(*call_causes.wrong_out_dim(found))
+        if again := self._trials.run(*self._whole.arguments):
+            distance = self._distance(path, expected, again.results.get(path), range(self._total))
+            found.is_repeatable = distance <= min(found.distance, 1) * _MIN_SHARE + _ROUNDING
+        if found.is_repeatable and not (has_other_draws or found.shapes):
+            self._explain(found)
+        session.step.call_differences[function] = found
+
+    def _explain(self, found: CallDifference) -> None:
+        division = self._division
+        found.whole_terms = list(map(_gradient_of, self._whole.terms))
+        for piece in division.pieces if division.part.size else ():
+            rows = piece_rows(division, piece)
+            trial = self._run(rows, piece.width)
+            found.piece_terms.append(list(map(_gradient_of, trial.terms)) if trial else [])
+            if trial and piece.width and (padded := self._run(rows, self._arguments.width)):
+                found.depends_on_padding |= self._depends_on_padding(found, padded, trial, rows)
+        if not found.depends_on_padding and (base := self._distance_of_halves({})) > _ROUNDING:
+            limit = min(base, 1) * _MIN_SHARE
+            for dims in self._other_dims():
+                if self._distance_of_halves(dims) < limit:
+                    leaves = (x for x in self._arguments.leaves if x.path in dims)
+                    found.in_dims = {each.name: dims[each.path] for each in leaves}
+                    return
+
+    # --- the runs --------------------------------------------------------------------------------
+
+    def _run(self, rows: Sequence[int], width: int | None) -> Trial | None:
+        """Runs the function on these rows of each argument."""
+        return self._run_with(self._arguments.leaves, rows, width, self._total)
+
+    def _run_with(
+        self, leaves: Sequence[Leaf], rows: Sequence[int], width: int | None, total: int
+    ) -> Trial | None:
+        part = self._division.part._replace(keys=list(rows))
+        division = self._division._replace(part=part, pieces=[Piece(0, len(rows), width)])
+        own = {x.path: division.select(x.value, x.dim) for x in leaves if x.dim is not None}
+        arguments = self._arguments
+        before, arguments.leaves = arguments.leaves, list(leaves)
+        try:
+            ((args, kwargs),) = arguments.pieces(division, own)
+        finally:
+            arguments.leaves = before
+        return self._trials.run(args, kwargs, self._whole, rows, total)
+
+    def _other_dims(self) -> Iterator[dict[Path, int | None]]:
+        """Yields other values of ``in_dims``: first for one argument, and then for all."""
+        leaves = [x for x in self._arguments.leaves if x.dim is not None]
+        arrays = [each for each in leaves if isinstance(each.value, ARRAYS)]
+        for leaf in arrays[:_MAX_LEAVES] if len(leaves) > 1 else ():
+            dims = [i for i, size in enumerate(leaf.value.shape) if size == self._total]
+            yield from ({leaf.path: each} for each in (None, *dims) if each != leaf.dim)
+        for dim in 0, 1:
+            if others := {x.path: dim for x in arrays if dim != x.dim and dim < x.value.ndim}:
+                yield dict(others)
+
+    def _distance_of_halves(self, dims: dict[Path, int | None]) -> float:
+        """Returns how much the results change if two parts divide the arguments in ``dims``."""
+        leaves = [x._replace(dim=dims.get(x.path, x.dim)) for x in self._arguments.leaves]
+        total, *others = {each.rows for each in leaves if each.dim is not None}
+        if others or total < 2:
+            return math.inf
+        parts = range(total // 2), range(total // 2, total)
+        width = self._arguments.width or None
+        first, second = (self._run_with(leaves, rows, width, total) for rows in parts)
+        whole = self._whole
+        if not (first and second and len(first.terms) == len(second.terms) == len(whole.terms)):
+            return math.inf
+        if _are_equal(first, second):  # no argument that the function reads is divided
+            return math.inf
+        distances = [
+            _distance_of_join(value, first.results.get(path), second.results.get(path))
+            for path, value in whole.results.items()
+            if isinstance(value, ARRAYS) and value.ndim
+        ]
+        for term, one, other in zip(whole.terms, first.terms, second.terms, strict=True):
+            value = one.value * one.weight + other.value * other.weight
+            divisor = one.weight + other.weight if term.call == "batch_mean" else 1
+            distances.append(_distance(term.value, value / divisor))
+        return max(distances, default=math.inf)
+
+    # --- the distances ---------------------------------------------------------------------------
+
+    def _depends_on_padding(
+        self, found: CallDifference, padded: Trial, trimmed: Trial, rows: Sequence[int]
+    ) -> bool:
+        """Compares two runs on the same rows. A loss changes much less than its gradient."""
+        terms = list(zip(padded.terms, trimmed.terms, strict=False))
+        distances = [_distance(first.value, second.value) for first, second in terms]
+        for path, value in trimmed.results.items():
+            distances.append(self._distance(path, padded.results.get(path), value, rows))
+        limit = max(min(found.distance, 1) * _MIN_SHARE, found.tolerance / 10)
+        gradients = ([_gradient_of(each).gradient for each in pair] for pair in terms)
+        return any(limit < each < math.inf for each in distances) or any(
+            _distance(*pair) > found.tolerance for pair in gradients
+        )
+
+    def _distance(self, path: Path, expected: Any, actual: Any, rows: Sequence[int]) -> float:
+        """Compares two values of a result, except for their padded positions."""
+        if isinstance(expected, Samples) and isinstance(actual, Samples):
+            pairs = zip(flatten(expected), flatten(actual), strict=False)
+            return max((_distance(x, y) for (_, x), (_, y) in pairs), default=0.0)
+        if isinstance(expected, ARRAYS) and (dims := self._padded_dims(path, actual)):
+            assert self._real is not None
+            real = self._real[list(rows), : actual.shape[dims[1]]]
+            both = [torch.as_tensor(x).movedim(dims, (0, 1)) for x in (expected, actual)]
+            if all(len(x) == len(real) and x.shape[1] >= real.shape[1] for x in both):
+                expected, actual = (x[:, : real.shape[1]][real.to(x.device)] for x in both)
+        return _distance(expected, actual)
+
+    def _padded_dims(self, path: Path, value: Any) -> tuple[int, int] | None:
+        """Returns the dimensions of the rows and the positions, if ``padded_results`` has them."""
+        if self._real is None or not isinstance(value, ARRAYS) or value.ndim < 2:
+            return None
+        if (dim := dim_of("out_dims", self._options.out_dims, path)) is None:
+            return None
+        position_dim = position_dim_of(self._options.padded_results, path, dim % value.ndim)
+        return None if position_dim is None else (dim, position_dim)
+
+    def _watch_padding(self, session: Session, function: str, path: Path, value: Any) -> None:
+        """Records a result if a gradient reaches its padded positions."""
+        if (dims := self._padded_dims(path, value)) and getattr(value, "requires_grad", False):
+            assert self._real is not None
+            name = f"{path_text('result', path)} of {function}"
+            value.register_hook(partial(_check_gradient, session, name, dims, self._real))
+
+
+def _check_gradient(
+    session: Session, name: str, dims: tuple[int, int], real: torch.Tensor, gradient: Any
+) -> None:
+    if gradient is not None and gradient.movedim(dims, (0, 1))[~real.to(gradient.device)].any():
+        session.step.used_padding.add(name)
+
+
+def _real_positions(options: Options, arguments: Arguments, total: int) -> torch.Tensor | None:
+    """Returns a matrix that is true for the positions that are no padding."""
+    if not options.padded_results or (lengths := arguments.lengths(total)) is None:
+        return None
+    for leaf in arguments.leaves:
+        if leaf.path[-1].key == options.mask and leaf.value.ndim == 2:
+            return torch.as_tensor(leaf.value).movedim(leaf.dim or 0, 0).ne(0).cpu()
+    positions = torch.arange(arguments.width, device="cpu")
+    return positions < torch.tensor(lengths, device="cpu")[:, None]
+
+
+def _distance(expected: Any, actual: Any) -> float:
+    """Returns the relative distance of two arrays or numbers, and 0 for any other values."""
+    first, second = _as_numbers(expected), _as_numbers(actual)
+    if first is None or second is None:
+        return 0.0
+    if first.shape != second.shape:
+        return math.inf
+    is_finite = first.isfinite()
+    first, second = first[is_finite], second.to(first.device)[is_finite]
+    size = max(float(first.norm()), _SMALLEST_VALUE * math.sqrt(max(len(first), 1)))
+    distance = float((first - second).norm()) / size
+    return distance if math.isfinite(distance) else math.inf
+
+
+def _as_numbers(value: Any) -> torch.Tensor | None:
+    if isinstance(value, numpy.ndarray) and value.dtype.kind in "biufc":
+        value = torch.from_numpy(value.copy())
+    elif isinstance(value, int | float):
+        value = torch.tensor(float(value), dtype=torch.float64)
+    if type(value) is not torch.Tensor or value.layout is not torch.strided or value.is_nested:
+        return None
+    return value.detach() if value.is_complex() else value.detach().double()
+
+
+def _are_equal(first: Trial, second: Trial) -> bool:
+    terms = zip(first.terms, second.terms, strict=True)
+    return not any(_distance(x.value, y.value) for x, y in terms) and not any(
+        _distance(value, second.results.get(path)) for path, value in first.results.items()
+    )
+
+
+def _distance_of_join(whole: Any, first: Any, second: Any) -> float:
+    """Returns the distance from two parts, in the dimension in which they have the right size."""
+    expected, one, other = map(_as_numbers, (whole, first, second))
+    if expected is None:
+        return 0.0
+    if one is None or other is None or not expected.ndim == one.ndim == other.ndim:
+        return math.inf
+    dims = [
+        i for i, size in enumerate(expected.shape) if not size == one.shape[i] == other.shape[i]
+    ]
+    if not dims:
+        return max(_distance(expected, one), _distance(expected, other))
+    return _distance(expected, torch.cat([one, other], dims[0])) if len(dims) == 1 else math.inf
+
+
+def _gradient_of(term: Term) -> TermGradient:
+    """Returns a sketch that is linear in the term's gradients for the parameters, if it has any."""
+    value, gradient = term.value, None
+    nodes = list(graph_nodes([value.grad_fn])) if value.grad_fn is not None else []
+    leaves = [getattr(node, "variable", None) for node in nodes]
+    parameters = [each for each in leaves if isinstance(each, nn.Parameter)]
+    # A backward pass through another divided call would be collective.
+    if parameters and not value.is_complex() and not any(hasattr(x, "crossing") for x in nodes):
+        factors = torch.linspace(1, 2, value.numel(), device=value.device).view(value.shape)
+        try:
+            gradients = torch.autograd.grad(
+                value, parameters, factors.to(value.dtype), retain_graph=True, allow_unused=True
+            )
+            gradient = sum((sketch(x) for x in gradients if x is not None), sketch(factors * 0))
+        except RuntimeError:  # a reentrant checkpoint supports only backward()
+            pass
+    return TermGradient(term.call, term.weight, gradient)

@@ -1,0 +1,184 @@
+"""Runs a divided function in this process alone, without an effect on the script."""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+from torch import nn
+from torch.nn.modules.lazy import LazyModuleMixin
+
+from hora.cli.verify.worker.replay import Replay
+from hora.cli.verify.worker.session import Session
+from hora.torch.divided.leaves import has_leaves
+from hora.torch.loader.generators import (
+    GLOBAL_GENERATORS,
+    current_gpu_generator,
+    generator_of,
+    get_states,
+    set_states,
+)
+from hora.torch.parts.containers import Path, flatten, replace
+
+Attributes = dict[nn.Module, dict[str, Any]]
+
+
+class Term(NamedTuple):
+    """One tensor that the function has passed to ``batch_mean`` or ``batch_sum``."""
+
+    call: str
+    value: torch.Tensor
+    weight: float  # the count of batch_mean, or else 1
+
+
+class Trial:
+    """One run of a function.
+
+    Attributes:
+        arguments: The positional and the keyword arguments.
+        results: The leaves of its result.
+        terms: Those of its calls of ``batch_mean`` and ``batch_sum``.
+        replay: Its random numbers.
+    """
+
+    def __init__(
+        self, arguments: tuple[list[Any], dict[str, Any]], replay: Replay, whole: Trial | None
+    ) -> None:
+        self.arguments = arguments
+        self.results: dict[Path, Any] = {}
+        self.terms: list[Term] = []
+        self.replay = replay
+        self._whole = whole
+
+    def combine(self, call: str, value: Any, count: Any) -> Any:
+        """Records the terms. Returns the total of the whole batch, as a constant."""
+        weight = 1.0 if count is None else float(count)
+        totals = []
+        for path, each in flatten(value):
+            if each is not None:
+                term = Term(call, torch.as_tensor(each), weight)
+                known = (self._whole.terms if self._whole else [])[len(self.terms) :]
+                totals.append((path, (known[0] if known else term).value.detach().clone()))
+                self.terms.append(term)
+        return replace(value, totals)
+
+
+class GeneratorStates:
+    """The current states of the global generators and of ``created``."""
+
+    def __init__(self, created: Sequence[Any]) -> None:
+        own = {str(index): generator_of(each) for index, each in enumerate(created)}
+        self._generators = GLOBAL_GENERATORS | current_gpu_generator()
+        self._generators |= {name: each for name, each in own.items() if each is not None}
+        self._states = get_states(self._generators)
+
+    def restore(self) -> None:
+        """Gives the generators these states again."""
+        set_states(self._generators, self._states)
+
+    def are_current(self) -> bool:
+        """Returns whether the generators of ``random`` and NumPy have these states now."""
+        names = self._states.keys() - {"torch", "cuda"}
+        return all(self._generators[each].get_state() == self._states[each] for each in names)
+
+
+class Trials:
+    """Runs a function from the state that the models and generators had at the construction.
+
+    Attributes:
+        generators: That state of the generators.
+    """
+
+    def __init__(
+        self, session: Session, function: Callable[..., Any], created: Sequence[Any]
+    ) -> None:
+        self.generators = GeneratorStates(created)
+        self._session = session
+        self._function = function
+        modules = [x for x in session.models.modules() if not isinstance(x, LazyModuleMixin)]
+        self._attributes = _copied({each: vars(each) for each in modules})
+
+    def run(
+        self,
+        args: Sequence[Any],
+        kwargs: dict[str, Any],
+        whole: Trial | None = None,
+        rows: Sequence[int] = (),
+        total: int = 0,
+    ) -> Trial | None:
+        """Returns None if the function raises. Leaves the generators as the function does.
+
+        With ``whole``, the arguments have only these of its ``total`` rows.
+        """
+        given = list(args), kwargs
+        trial = Trial(given, Replay(whole.replay if whole else None, rows, total), whole)
+        args, kwargs = replace(given, [(path, _detached(x)) for path, x in flatten(given)])
+        self.generators.restore()
+        try:
+            # The hooks keep these tensors from an activation checkpoint around the call.
+            hooks = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x)
+            with self._running(trial), hooks:
+                trial.results = results_of(self._function(*args, **kwargs))
+        except Exception:  # the divided call reports an error of the script
+            return None
+        return trial
+
+    @contextmanager
+    def _running(self, trial: Trial) -> Iterator[None]:
+        session = self._session
+        own = {each: dict(vars(each)) for each in self._attributes}
+        _assign(_copied(self._attributes))
+        session.trial, session.replay = trial, trial.replay
+        try:
+            yield
+        finally:
+            session.trial = session.replay = None
+            _assign(own)
+
+
+def results_of(result: Any) -> dict[Path, Any]:
+    """Returns the leaves of a function's result, by the keys of their paths."""
+    return {_keys(path): value for path, value in flatten(result, has_leaves)}
+
+
+def _keys(path: Path) -> Path:
+    return tuple(each._replace(position=0) for each in path)
+
+
+def _detached(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return value.detach().requires_grad_(value.requires_grad).clone()
+    return value.copy() if isinstance(value, numpy.ndarray) else value
+
+
+def _copied(attributes: Attributes) -> Attributes:
+    """Copies the buffers, lists and dicts, which a forward pass may change in place."""
+    copies: dict[int, torch.Tensor] = {}  # modules may share a buffer
+
+    def copy_of(value: Any) -> Any:
+        if type(value) is torch.Tensor and not value.requires_grad:
+            if id(value) not in copies:
+                with torch.inference_mode(value.is_inference()):
+                    copies[id(value)] = value.clone()
+            return copies[id(value)]
+        if type(value) in (dict, OrderedDict):
+            items = value.items()
+            return type(value)((key, x if isinstance(x, dict) else copy_of(x)) for key, x in items)
+        return copy.copy(value) if type(value) in (list, set) else value
+
+    return {
+        module: {name: copy_of(value) for name, value in own.items()}
+        for module, own in attributes.items()
+    }
+
+
+def _assign(attributes: Attributes) -> None:
+    for module, own in attributes.items():
+        for name in vars(module).keys() - own.keys():
+            del vars(module)[name]
+        vars(module).update(own)

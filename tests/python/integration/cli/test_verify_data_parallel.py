@@ -1,0 +1,133 @@
+"""``hora verify`` on scripts with ``data_parallel``. All cases of one script share two jobs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from hora._internal import torch_releases
+from hora.cli import main
+from hora.cli.verify import jobs
+from hora.cli.verify.comparison import Status, compare
+from hora.cli.verify.jobs import Task
+from support.cli import conversions
+from support.cli.divided_conversions import (
+    CORRECT,
+    MISTAKES,
+    NOT_COMPARABLE,
+    STEPS,
+    script,
+)
+from support.jobs import launched
+from support.jobs.fork_server import forked_python
+
+torch = pytest.importorskip("torch")
+
+pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version, pytest.mark.timeout(600)]
+OF_WRAP_LOADER = "wrap_loader", "loader.", "gather", "rank weights", "by rank", "set_weight"
+CASES = CORRECT | {name: case for name, (case, _) in (MISTAKES | NOT_COMPARABLE).items()}
+
+
+def prepare(monkeypatch, folder):
+    if torch_releases.release_of(torch.__version__) >= torch_releases.OLDEST:  # as the server needs
+        monkeypatch.setattr(jobs, "_HORARUN", (forked_python(), *launched.HORARUN[1:]))
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+
+
+def steps_of(run, name):
+    first = list(CASES).index(name) * STEPS
+    processes = [replace(x, steps=x.steps[first : first + STEPS]) for x in run.processes]
+    return replace(run, processes=processes)
+
+
+@pytest.fixture(scope="module")
+def verdict_of(tmp_path_factory):
+    """A function that returns the status and the text of the verdict on the steps of one case."""
+    folder, steps = tmp_path_factory.mktemp("verify"), len(CASES) * STEPS
+    conversions.write(folder, script(CASES.values()))
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        prepare(monkeypatch, folder)
+        original = jobs.run(Task(["train_single.py"], 1, steps, is_distributed=False))
+        statistics = {x: y for step in original.steps for x, y in step.statistics.items()}
+        converted = jobs.run(Task(["train.py"], 3, steps, statistics=statistics))
+    assert not original.failure, original.failure
+    assert not converted.failure, converted.failure
+
+    def verdict(name):
+        reference = steps_of(original, name)
+        further = SimpleNamespace(
+            reference=lambda *_, **__: reference, on_one_rank=lambda _: reference
+        )
+        status, paragraphs = compare(reference, steps_of(converted, name), further)
+        text = " ".join(paragraphs)
+        assert not [each for each in OF_WRAP_LOADER if each in text], text
+        return status, text
+
+    return verdict
+
+
+@pytest.fixture
+def verify(tmp_path, monkeypatch, capsys):
+    """A function that runs the command on a diff, and returns its exit status and output."""
+    prepare(monkeypatch, tmp_path)
+
+    def run(diff, *argv):
+        conversions.write(tmp_path, diff)
+        status = main(["verify", *argv, "train.py"])
+        return status, " ".join(capsys.readouterr().out.split())
+
+    return run
+
+
+@pytest.mark.extended
+@pytest.mark.torch_api
+def test_each_case_gets_its_verdict_and_its_cause(verdict_of):
+    expected = dict.fromkeys(CORRECT, (Status.AGREE, f"agree in {STEPS} steps"))
+    expected |= {name: (Status.DIFFER, text) for name, (_, text) in MISTAKES.items()}
+    expected |= {name: (Status.NOT_COMPARED, text) for name, (_, text) in NOT_COMPARABLE.items()}
+    wrong = []
+    for name, (status, part) in expected.items():
+        actual, text = verdict_of(name)
+        if actual is not status or part not in text:
+            wrong.append(f"{name}: {text}")
+    assert not wrong, "\n\n".join(wrong)
+
+
+@pytest.mark.full
+def test_reference_without_an_original_keeps_the_padding(verify):
+    status, output = verify(script([CORRECT["mask"], MISTAKES["mean over the padding"][0]]))
+    assert status == 1 and f"first in step {STEPS + 1}" in output, output
+    assert "The function depends on the padding" in output, output
+
+
+@pytest.mark.full
+def test_further_calls_do_not_disturb_a_sharded_update(verify):
+    diff = script([CORRECT["loss with noise"]])
+    diff = diff.replace("optimizer, model)", "optimizer, model, algorithm=hvd.ShardedUpdate())")
+    status, output = verify(diff, "--original", "train_single.py")
+    assert status == 0 and f"agree in {STEPS} steps" in output, output
+
+
+@pytest.mark.full
+def test_error_of_the_call_has_its_remedy(verify):
+    diff = script(["call = divide(model)\n"]).replace("set_seed(0)", "set_seed(hvd.rank())")
+    status, output = verify(diff, "--original", "train_single.py")
+    assert status == 2 and "Every rank must pass the same whole batch" in output, output
+
+
+@pytest.mark.full
+def test_script_that_never_calls_the_divided_model_differs(verify):
+    status, output = verify(script(["call = divide(model)[:]\n"]), "-np", "2")
+    assert status == 1 and "its other methods run undivided" in output, output
+
+
+@pytest.mark.full
+def test_script_that_updates_its_parameters_itself_agrees(verify):
+    diff = script(["call = divide(model)\n"])
+    diff = diff.replace(" optimizer = torch", "+optimizer = torch")
+    diff = diff.replace("     optimizer.zero_grad()\n", "")
+    update = "for each in model.parameters(): each.data -= each.grad\n     model.zero_grad()"
+    status, output = verify(diff.replace("optimizer.step()", update), "--original=train_single.py")
+    assert status == 0 and f"agree in {STEPS} steps" in output, output
