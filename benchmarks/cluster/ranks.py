@@ -115,6 +115,11 @@ def run_script(path: str, *arguments: str) -> None:
         sys.stdout.flush()
 
 
+def preload(*modules: str) -> None:
+    """Makes this process's fork server import further modules, unless it has already started."""
+    _PRELOADED.extend(modules)
+
+
 @functools.cache  # only the first call changes the environment, which other threads may be reading
 def _fork_server() -> multiprocessing.context.ForkServerContext:
     context = multiprocessing.get_context("forkserver")

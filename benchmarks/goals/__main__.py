@@ -22,7 +22,9 @@ from types import ModuleType
 
 from benchmarks.goals import (
     algorithm_goals,
+    balance_goals,
     cluster_goals,
+    data_parallel_goals,
     gpu_goals,
     host_goals,
     many_core_goals,
@@ -58,12 +60,14 @@ SUITES = {
         host_goals,
         recovery_goals,
     ),
+    "data_parallel": goals_of(balance_goals, data_parallel_goals),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
 }
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
-# The rows that the manual shows, in the order of its tables. Together they take about an hour.
+# The rows that the manual shows, in the order of its tables. Together they take about 80 minutes.
 PUBLISHED = [
+    *SUITES["data_parallel"],
     *(
         "T16",
         "T14",
@@ -153,9 +157,9 @@ def save(args: argparse.Namespace, code: str, run: str, tables: results.Tables) 
     """Saves and publishes rows of the goal ``code``, as far as the arguments ask for that."""
     if args.output:
         results.save(args.output, tables, run)
-    if args.publish and tables.keys() & report.TABLES:
+    if args.publish and tables.keys() & report.ALL_TABLES:
         suite = next(suite for suite, goals in SUITES.items() if code in goals)
-        results.save(results.path_of(suite), tables, run, report.TABLES)
+        results.save(results.path_of(suite), tables, run, report.ALL_TABLES)
         report.publish(changed=tables)
 
 

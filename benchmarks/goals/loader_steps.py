@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import hora.torch as hvd
@@ -13,37 +13,43 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.goals import models
+from benchmarks.goals.results import DIVIDED
 from benchmarks.goals.worker import Call
 
 NO_CALL = "no call"
-GATHER = "gather(outputs, labels, with_grad=True)"
-MEAN = "mean(loss, count, with_grad=True)"
-PLAIN_MEAN = "mean(loss)"  # only for printing; the step trains on the loss of its own part
-CALLS = (NO_CALL, GATHER, MEAN, PLAIN_MEAN)
+GATHER = "`gather(outputs, labels, with_grad=True)`"
+MEAN = "`mean(loss, count, with_grad=True)`"
+PLAIN_MEAN = "`mean(loss)`"  # only for printing; the step trains on the loss of its own part
+CALLS = (NO_CALL, DIVIDED, GATHER, MEAN, PLAIN_MEAN)
 BATCH_SIZE = 64  # of both ranks together
 BATCHES = 500
 
 
 @functools.lru_cache(maxsize=1)  # a second wrapped optimizer would slow down the backward pass
-def _script(classes: int) -> tuple[nn.Module, torch.optim.Optimizer, Any, Iterator[models.Batch]]:
-    """Returns the model, the optimizer, the loader and the endless batches that all calls share."""
+def _script(classes: int) -> tuple[nn.Module, torch.optim.Optimizer, Any, DataLoader]:
+    """Returns the model, the optimizer, and the loaders of parts and of whole batches."""
     hvd.set_seed(0)
     model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, classes))
     optimizer = hvd.wrap_optimizer(models.SGD(model.parameters()), model)
     samples = BATCHES * BATCH_SIZE
     dataset = TensorDataset(torch.randn(samples, 64), torch.randint(classes, (samples,)))
     loader = hvd.wrap_loader(DataLoader(dataset, BATCH_SIZE), optimizer)
+    return model, optimizer, loader, DataLoader(dataset, BATCH_SIZE)
 
-    def batches() -> Iterator[models.Batch]:
-        while True:
-            yield from loader
 
-    return model, optimizer, loader, batches()
+@functools.lru_cache(maxsize=2)  # the calls that use the same loader share its iterator
+def endless(loader: Iterable[Any]) -> Iterator[Any]:
+    """Yields the batches of one epoch after another."""
+    while True:
+        yield from loader
 
 
 def step_with(call: str, classes: int) -> Call:
     """Returns a step of a classifier that makes one of ``CALLS``, including its next batch."""
-    model, optimizer, loader, batches = _script(classes)
+    model, optimizer, loader, whole_loader = _script(classes)
+    batches = endless(whole_loader if call == DIVIDED else loader)
+    if call == DIVIDED:
+        model = hvd.data_parallel(model)
 
     def step() -> None:
         inputs, labels = next(batches)

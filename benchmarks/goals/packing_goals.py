@@ -25,6 +25,7 @@ from benchmarks.goals.recorded_gradients import AUTOCAST, BFLOAT16, EMBEDDING, F
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    DIVIDED,
     EARLIER,
     EARLIER_DDP_ON_HORA,
     GLOO_BF16,
@@ -73,7 +74,7 @@ class Case:
     def libraries(self) -> list[str]:
         names = ["hora", DDP_ON_GLOO]
         names += [WITHOUT_TLS] if self.gbit != 1 else []  # encryption does not limit 1 Gbit/s
-        names += [DDP_ON_HORA, GLOO_BF16] if self.is_step else []
+        names += [DIVIDED, DDP_ON_HORA, GLOO_BF16] if self.is_step else []
         return names + (["Horovod"] if self.gbit and self.kind != BFLOAT16 else [])
 
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Container
 from pathlib import Path
 
-from benchmarks.goals import overview
+from benchmarks.goals import data_parallel_tables, overview
 from benchmarks.goals.markdown import TIE, cells_of, difference_cell, speed_cell, table
 from benchmarks.goals.results import (
     ALLREDUCE_BYTES,
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    DIVIDED,
     GLOO_BF16,
     GLOO_FP16,
     HOROVOD_ALONE,
@@ -37,6 +38,7 @@ from benchmarks.goals.results import (
 BEGIN, END = "<!-- {}: written by benchmarks/goals/report.py -->", "<!-- end -->"
 PAGE = ROOT / "docs" / "guides" / "benchmarks.md"
 COLLECTIVES_PAGE = PAGE.with_name("benchmarks-collectives.md")
+DEVELOPMENT_PAGE = ROOT / "docs" / "development" / "benchmarking.md"
 README = ROOT / "README.md"
 PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
 
@@ -63,6 +65,7 @@ TABLES = {
     "stragglers", "idle", "allreduce-cpu", "many-cores-time", "freed-memory",
     "packed-allreduce", "packed-steps", "packed-bytes",
 }  # fmt: skip
+ALL_TABLES = TABLES | data_parallel_tables.TABLES
 # The label of each further line of a training step between hosts.
 STEP_VARIANTS = {
     WITHOUT_TLS: "… without TLS",
@@ -79,6 +82,7 @@ ALLREDUCE_COLUMNS = {
 PACKED_STEP_COLUMNS = {
     "hora": "hora",
     WITHOUT_TLS: "Without TLS",
+    DIVIDED: DIVIDED,
     DDP_ON_HORA: "DDP with `--replace-gloo`",
     DDP_ON_GLOO: DDP_ON_GLOO,
     GLOO_BF16: "… with `bf16_compress_hook`",
@@ -130,14 +134,13 @@ def fine_tuning(tables: Tables) -> str:
 
 
 def many_cores(tables: Tables) -> str:
-    """Returns the times on hosts with many cores, with hora's speed against both peers."""
+    """Returns the times on hosts with many cores, with hora's speed against Gloo."""
     columns = ALLREDUCE_COLUMNS
     lines = [
-        [case, *cells_of(row, list(columns))]
-        + [speed_cell(row, "hora", peer) for peer in (DDP_ON_GLOO, "Horovod")]
+        [case, *cells_of(row, list(columns)), speed_cell(row, "hora", DDP_ON_GLOO)]
         for case, row in tables.get("many-cores-time", {}).items()
     ]
-    return table(["Case", *columns.values(), "Speed against Gloo", "Against Horovod"], lines)
+    return table(["Case", *columns.values(), "Speed against Gloo"], lines)
 
 
 def packed(tables: Tables, name: str, columns: dict[str, str]) -> str:
@@ -261,21 +264,25 @@ def render(tables: Tables) -> dict[Path, str]:
     training |= {
         "packed-allreduce": packed(tables, "packed-allreduce", ALLREDUCE_COLUMNS),
         "packed-steps": packed(tables, "packed-steps", PACKED_STEP_COLUMNS),
-        "many-cores": many_cores(tables),
         "step-time": step_times(tables),
         "compiled": compiled(tables),
         "fine-tuning": fine_tuning(tables),
         "sharded-update": sharded_update(tables),
         "compression": compression(algorithms["compression"]),
         "stragglers": stragglers(algorithms["stragglers"]),
-        "freed-memory": freed_memory(tables),
         "origin": origins(tables | algorithms),
     }
+    divided = load(path_of("data_parallel"))
+    training |= data_parallel_tables.blocks(divided) | {"data-parallel-origin": origins(divided)}
     collectives = {
         name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
     }
     collectives |= {"idle": idle(tables), "allreduce-cpu": allreduce_cpu(tables)}
     blocks = {PAGE: training, COLLECTIVES_PAGE: collectives}
+    blocks[DEVELOPMENT_PAGE] = {
+        "many-cores": many_cores(tables),
+        "freed-memory": freed_memory(tables),
+    }
     blocks[README] = {"summary": overview.summary(tables)}
     pages = {}
     for path, contents in blocks.items():

@@ -36,6 +36,16 @@ GLOO_BF16 = "DDP on Gloo with bf16_compress_hook"
 NO_COMMUNICATION = "no communication"
 HOROVOD_ALONE = f"Horovod, {NO_COMMUNICATION}"  # on Horovod's older PyTorch
 HOROVOD_ADJUSTED = "Horovod, adjusted"  # its time for communication, plus this PyTorch's step
+# The columns of the steps with data_parallel.
+DIVIDED = "`data_parallel`"
+MASKED = "`mask`"
+AUTO_SHARES = '`shares="auto"`'
+BOTH_OPTIONS = f"{MASKED} and {AUTO_SHARES}"
+FIXED_SHARES = {f"`shares={shares}`": shares for shares in ([24, 8], [25, 7], [26, 6])}
+ONE_PROCESS_MASKED = f"{ONE_PROCESS} with {MASKED}"
+REBALANCED = "`batch_rebalance`"
+GROUPED = "Grouped by length"
+WRAPPED_LOADER = "`wrap_loader`"
 KEPT = "kept"  # the columns of the table "freed-memory"
 RETURNED = "returned"
 ALLREDUCE_BYTES = 50_000_000  # in the table "allreduce-cpu"

@@ -30,6 +30,7 @@ BACKWARD_SHARE = 2 / 3  # of a step without communication
 EMBEDDING_WIDTH = 768
 USED_ROWS = 16  # a batch uses one in this many rows of an embedding
 WRAPPED = "wrap_optimizer"
+DATA_PARALLEL = "data_parallel"  # with wrap_optimizer; the step passes the whole batch
 SYNCHRONIZED = "synchronize()"  # a DistributedOptimizer in a script that could clip its gradients
 BF16_HOOK = "bf16_compress_hook"  # DDP with that hook
 # With unequal parts, the samples of rank 0; each further rank has one more. A weight that is a
@@ -39,7 +40,7 @@ SMALLEST_PART = 21
 TOLERANCES = {torch.float32: 1e-5, torch.bfloat16: 2e-2}
 
 _steps: list[Call] = []  # runs a step, returns a checksum of its result, and may reset its input
-_script = ""  # WRAPPED, SYNCHRONIZED, BF16_HOOK, or "" for a plain script
+_script = ""  # WRAPPED, DATA_PARALLEL, SYNCHRONIZED, BF16_HOOK, or "" for a plain script
 
 
 @dataclass(frozen=True)
@@ -51,7 +52,7 @@ class Gradients:
     divisor: int  # of each size, and of DDP's buckets
     has_embedding: bool = False  # whether the first parameter is an embedding table
     recording: str = ""  # a file of recorded_gradients.py, or "" for normal random values
-    has_unequal_parts: bool = False  # whether wrap_optimizer gets unequal rank weights
+    has_unequal_parts: bool = False  # whether hora's ranks have unequal numbers of samples
 
 
 @dataclass(frozen=True)
@@ -173,11 +174,13 @@ def _update(optimizer: Any) -> None:
         optimizer.step()
 
 
-def _distribute(
+def distribute(
     model: nn.Module, optimizer: torch.optim.Optimizer, **ddp_options: Any
 ) -> tuple[nn.Module, torch.optim.Optimizer]:
-    if _script == WRAPPED:
-        return model, worker.hvd.wrap_optimizer(optimizer, model)
+    """Returns the model and the optimizer of the library that ``init`` has selected."""
+    if _script in (WRAPPED, DATA_PARALLEL):
+        optimizer = worker.hvd.wrap_optimizer(optimizer, model)
+        return model if _script == WRAPPED else worker.hvd.data_parallel(model), optimizer
     if worker.hvd:
         return model, worker.hvd.DistributedOptimizer(optimizer, model.named_parameters())
     if dist.is_initialized():
@@ -191,16 +194,19 @@ def prepare_emulated(gradients: Gradients, step_s: float, warmup_steps: int = 0)
     """Selects a step that sleeps for ``step_s`` instead of computing. A warmup does not sleep."""
     bucket_mb = DDP_BUCKET_MB / gradients.divisor
     module = _SleepingModel(gradients, step_s=0)
-    model, optimizer = _distribute(module, _NoUpdate(module.parameters()), bucket_cap_mb=bucket_mb)
+    model, optimizer = distribute(module, _NoUpdate(module.parameters()), bucket_cap_mb=bucket_mb)
     weights = torch.ones(worker.size)
     if gradients.has_unequal_parts and _script == WRAPPED:
         weights = torch.arange(worker.size) + float(SMALLEST_PART)
         optimizer.set_weight(weights[worker.rank].item())
     mean = weights @ _periods(gradients.recording) / weights.sum()
+    inputs = torch.zeros(1, requires_grad=True)
+    if _script == DATA_PARALLEL:  # it weights the ranks through their rows, and not their gradients
+        inputs = torch.zeros(worker.size * SMALLEST_PART + gradients.has_unequal_parts)
 
     def step() -> None:
         optimizer.zero_grad()
-        model(torch.zeros(1, requires_grad=True)).sum().backward()
+        model(inputs).sum().backward()
         _update(optimizer)
 
     def check() -> int:
@@ -217,7 +223,7 @@ def prepare_real(workload: models.Workload, backend: str = "") -> None:
     """Selects a real step, on a batch that differs between the ranks. A backend compiles it."""
     torch.manual_seed(0)
     model = workload.make_model()
-    model, optimizer = _distribute(model, workload.make_optimizer(model.parameters()))
+    model, optimizer = distribute(model, workload.make_optimizer(model.parameters()))
     if backend:
         model = torch.compile(model, backend=backend)
     torch.manual_seed(1 + worker.rank)
@@ -228,6 +234,32 @@ def prepare_real(workload: models.Workload, backend: str = "") -> None:
         workload.loss(model(inputs), targets).backward()
         _update(optimizer)
 
+    select_training(step, model)
+
+
+def prepare_autocast(workload: models.Workload, parts: Sequence[int]) -> None:
+    """Selects a real step of a GPT under bfloat16 autocast. ``parts`` has each rank's rows."""
+    torch.manual_seed(0)
+    model = workload.make_model()
+    model, optimizer = distribute(model, workload.make_optimizer(model.parameters()))
+    inputs, targets = models.text_batch(sum(parts))
+    if _script != DATA_PARALLEL:
+        inputs, targets = (each.split(list(parts))[worker.rank] for each in (inputs, targets))
+    if _script == WRAPPED:
+        optimizer.set_weight(len(inputs))
+
+    def step() -> None:
+        optimizer.zero_grad()
+        with torch.autocast("cpu", torch.bfloat16):
+            loss = workload.loss(model(inputs), targets)
+        loss.backward()
+        optimizer.step()
+
+    select_training(step, model)
+
+
+def select_training(step: Call, model: nn.Module) -> None:
+    """Selects a step after which all ranks must have the same parameters of ``model``."""
     _steps[:] = step, lambda: sum(x.detach().double().sum().item() for x in model.parameters())
 
 

@@ -11,9 +11,8 @@ import itertools
 from contextlib import ExitStack
 from dataclasses import replace
 
-from benchmarks.goals import loader_steps, models, paired, scaling_steps
-from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec, Link
-from benchmarks.goals.measure import Bench, Variant, goal
+from benchmarks.goals import models, paired, scaling_steps
+from benchmarks.goals.measure import Bench, goal
 from benchmarks.goals.network_goals import Setup, emulated
 from benchmarks.goals.paired import Estimate, Figures, Samples
 from benchmarks.goals.results import (
@@ -34,7 +33,6 @@ GRADIENT_SCHEDULE = Schedule(turns=30, warmup_steps=5, pause_s=0.005)
 SMALL_MODEL_STEPS = 5  # per turn; a single one is too short to be precise
 TRANSFER_SCHEDULE = Schedule(turns=80, warmup_steps=3, pause_s=0.005)
 FREED_MEMORY_SCHEDULE = Schedule(turns=60, warmup_steps=3)
-CLASS_COUNTS = (10, 1000)  # a rank's outputs then have 1.3 KB and 128 KB
 # The largest added time of a transfer, as a multiple of that of DDP on Gloo.
 TRANSFER_LIMITS = {WITHOUT_TLS: 0.75, "hora": 1.4}
 
@@ -144,20 +142,3 @@ def effect_of_freed_memory(bench: Bench) -> None:
         faults = {memory: steps.page_faults[name] for memory, name in names.items()}
         bench.record("freed-memory", f"{library}, page faults", Figures(faults, []), unit="")
         bench.record("freed-memory", f"{library}, time", Figures(seconds, [(KEPT, RETURNED)]))
-
-
-@goal("T17", LAYOUTS)
-def time_added_by_whole_batch_loss(bench: Bench) -> None:
-    """Time that the loader's gather or mean adds to a step, on one host and with 10 Gbit/s."""
-    for layout, classes in itertools.product(filter(bench.selects, LAYOUTS), CLASS_COUNTS):
-        job = JobSpec(KEEP_FREED_MEMORY, Link(mbit=10_000) if LAYOUTS[layout] > 1 else None)
-        variants = [
-            Variant(call, loader_steps.step_with, (call, classes), job)
-            for call in loader_steps.CALLS
-        ]
-        times = bench.times(variants, seconds=8)
-        case = f"{layout}, {classes:,} classes"
-        bench.record("whole-batch-step", case, dict(times))
-        saved = times.differences.get(loader_steps.NO_CALL, {})
-        if added := {call: replace(each, mean=-each.mean) for call, each in saved.items()}:
-            record_estimates(bench, "whole-batch-added", case, added, "s")

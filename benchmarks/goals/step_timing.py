@@ -23,6 +23,7 @@ from benchmarks.goals.paired import MIN_TURNS, Samples
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    DIVIDED,
     EARLIER,
     EARLIER_DDP_ON_HORA,
     GLOO_BF16,
@@ -35,7 +36,7 @@ from benchmarks.goals.results import (
     REFERENCE,
     WITHOUT_TLS,
 )
-from benchmarks.goals.scaling_steps import BF16_HOOK, SYNCHRONIZED, WRAPPED
+from benchmarks.goals.scaling_steps import BF16_HOOK, DATA_PARALLEL, SYNCHRONIZED, WRAPPED
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,7 @@ _PLAINTEXT = (("HORA_DATA_PLANE", "auth"),)
 LIBRARIES = {
     "hora": Library("hora", WRAPPED),
     WITHOUT_TLS: Library("hora", WRAPPED, _PLAINTEXT),
+    DIVIDED: Library("hora", DATA_PARALLEL),
     OPTIMIZER: Library("hora"),
     OPTIMIZER_WITHOUT_TLS: Library("hora", variables=_PLAINTEXT),
     SYNCHRONIZED: Library("hora", SYNCHRONIZED),

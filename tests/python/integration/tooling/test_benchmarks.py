@@ -29,6 +29,7 @@ from benchmarks.goals.packing_goals import packed_gradients
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    DIVIDED,
     EARLIER,
     GLOO_BF16,
     NO_COMMUNICATION,
@@ -135,7 +136,7 @@ def test_packing_goal_measures_weighted_steps_and_the_hook_of_ddp():
         outcome = bench.measure(packed_gradients, "unequal parts")
     assert not outcome.states & {"FAILED", "incomplete"}
     (sent,) = (row.values for row in outcome.tables["packed-bytes"].values())
-    assert sent.keys() == {"hora", DDP_ON_HORA, DDP_ON_GLOO, GLOO_BF16}
+    assert sent.keys() == {"hora", DIVIDED, DDP_ON_HORA, DDP_ON_GLOO, GLOO_BF16}
     assert sent[GLOO_BF16] / sent[DDP_ON_GLOO] == pytest.approx(0.5, abs=0.1)
 
 

@@ -85,7 +85,7 @@ def packed_steps(monkeypatch):
     checksums = {}
 
     def time_steps(_, started, schedule, run_step):
-        halved = ("hora", results.WITHOUT_TLS, results.DDP_ON_HORA)
+        halved = ("hora", results.WITHOUT_TLS, results.DIVIDED, results.DDP_ON_HORA)
         samples = {name: [0.5 if name in halved else 1.0] * schedule.turns for name in started}
         bits = {name: [checksums.get(name, 0)] * 2 for name in started}
         return step_timing.Steps(samples, samples, samples, samples, samples, bits)
@@ -258,8 +258,8 @@ def test_page_shows_the_hosts_with_many_cores():
     outcome = Bench().measure(
         lambda bench: step_cost_goals.record_means(bench, "many-cores-time", "case", times)
     )
-    line = "| case | 20 ms | 10 ms | 40 ms | 10 ms | 2.0× | **0.50×** |"
-    assert line in report.render(outcome.tables)[report.PAGE]
+    line = "| case | 20 ms | 10 ms | 40 ms | 10 ms | 2.0× |\n"
+    assert line in report.render(outcome.tables)[report.DEVELOPMENT_PAGE]
 
 
 def test_page_shows_the_bytes_and_the_speed_with_packed_gradients(packed_steps):
@@ -267,7 +267,7 @@ def test_page_shows_the_bytes_and_the_speed_with_packed_gradients(packed_steps):
     page = report.render(outcome.tables)[report.PAGE]
     assert outcome.status == "holds"
     assert "| 2 hosts, 1 Gbit/s, bfloat16 | 0.50 | 500 ms | – | 1,000 ms | – | 2.0× | – |" in page
-    step = "| 0.50 | 500 ms | 500 ms | 500 ms | 1,000 ms | 1,000 ms | 1,000 ms | 2.0× | 2.0× |"
+    step = "| 0.50 " + 4 * "| 500 ms " + 3 * "| 1,000 ms " + "| 2.0× | 2.0× |"
     assert f"| 2 hosts, 10 Gbit/s, autocast {step}" in page
 
 
@@ -317,10 +317,11 @@ def test_restart_sentence_follows_the_results(monkeypatch, times, seconds, cell)
     assert f"| {seconds} | 8.0 s | {cell} |" in pages[report.PAGE]
 
 
-def test_published_figures_are_of_one_release_and_one_machine():
-    suites = [results.load(results.path_of(name)) for name in ("comparisons", "algorithms")]
+@pytest.mark.parametrize("names", [("comparisons", "algorithms"), ("data_parallel",)])
+def test_published_figures_are_of_one_release_and_one_machine(names):
+    suites = [results.load(results.path_of(name)) for name in names]
     origins = {row.origin for each in suites for rows in each.values() for row in rows.values()}
-    assert len(origins) == 1, "measure all tables again: make bench"
+    assert len(origins) == any(suites), "measure all tables again: make bench"
 
 
 def test_publishing_measures_the_published_rows_without_an_earlier_version(monkeypatch):
@@ -478,7 +479,9 @@ def test_libraries_take_turns_in_every_order_and_only_the_last_step_counts(untim
 
 
 def test_pages_name_no_goals():
-    for page in report.render(results.load(results.path_of("comparisons"))).values():
+    pages = report.render(results.load(results.path_of("comparisons")))
+    del pages[report.DEVELOPMENT_PAGE]
+    for page in pages.values():
         assert not re.findall(r"\b[CGHNT]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
 
 

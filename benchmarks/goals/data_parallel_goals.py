@@ -1,0 +1,112 @@
+"""The goals for what ``data_parallel`` costs if all samples and all ranks are equal."""
+
+from __future__ import annotations
+
+import itertools
+import statistics
+import tempfile
+from dataclasses import replace
+
+from benchmarks.goals import loader_steps, loading_steps, models, scaling_steps
+from benchmarks.goals.balance_goals import ONE_HOST, download, start_variants
+from benchmarks.goals.balance_steps import ENCODER
+from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec, Link
+from benchmarks.goals.loading_steps import Case
+from benchmarks.goals.measure import Bench, Variant, goal
+from benchmarks.goals.network_goals import Setup, emulated
+from benchmarks.goals.packing_goals import run_step
+from benchmarks.goals.paired import Figures
+from benchmarks.goals.results import (
+    DDP_ON_GLOO,
+    DIVIDED,
+    GLOO_BF16,
+    NO_COMMUNICATION,
+    WRAPPED_LOADER,
+)
+from benchmarks.goals.scaling_goals import check_difference
+from benchmarks.goals.step_cost_goals import LAYOUTS, record_estimates
+from benchmarks.goals.step_timing import Schedule, start_jobs, time_steps
+
+CLASS_COUNTS = (10, 1000)  # a rank's outputs then have 1.3 KB and 128 KB
+MAX_ADDED_S = {"one host": 0.5e-3, "two hosts": 0.8e-3}
+MAX_CHECK_PERCENT = 1
+LOADING_CASES = {
+    case.name: case
+    for case in (Case(224, 16, turns=4), Case(64, 32, turns=10), Case(0, 32, turns=4))
+}
+# The rows of each rank. A weight that is a power of two would leave the gradients' low bytes zero.
+AUTOCAST_PARTS = {"Equal parts": (12, 12), "Unequal parts": (12, 11)}
+
+
+@goal("T17", LAYOUTS)
+def time_added_by_whole_batch_loss(bench: Bench) -> None:
+    """Time that data_parallel, gather or mean adds to a step, on one host and with 10 Gbit/s."""
+    for layout, classes in itertools.product(filter(bench.selects, LAYOUTS), CLASS_COUNTS):
+        job = JobSpec(KEEP_FREED_MEMORY, Link(mbit=10_000) if LAYOUTS[layout] > 1 else None)
+        variants = [
+            Variant(call, loader_steps.step_with, (call, classes), job)
+            for call in loader_steps.CALLS
+        ]
+        times = bench.times(variants, seconds=5)
+        case = f"{layout}, {classes:,} classes"
+        bench.record("whole-batch-step", case, dict(times))
+        saved = times.differences.get(loader_steps.NO_CALL, {})
+        if added := {call: replace(each, mean=-each.mean) for call, each in saved.items()}:
+            record_estimates(bench, "whole-batch-added", case, added, "s")
+            if classes == min(CLASS_COUNTS):
+                bench.at_most(f"added by {DIVIDED}", added[DIVIDED].mean, MAX_ADDED_S[layout], "s")
+
+
+@goal("D7", LOADING_CASES)
+def loading_whole_batches(bench: Bench) -> None:
+    """Steps that decode JPEG files or tokenize texts, and the share of the call's checks."""
+    names = (DDP_ON_GLOO, WRAPPED_LOADER, DIVIDED)
+    with start_variants(bench, ONE_HOST, names) as started, tempfile.TemporaryDirectory() as folder:
+        loading_steps.write_images(folder)
+        for row in filter(bench.selects, LOADING_CASES):
+            case = LOADING_CASES[row]
+            if not case.pixels:
+                download(ENCODER)
+            if bench.is_quick:
+                case = replace(case, pixels=min(32, case.pixels), batch_size=4)
+            for name, job in started.items():
+                job.call(loading_steps.prepare, case, name, folder)
+            times = time_steps(bench, started, Schedule(case.turns)).seconds
+            seconds = Figures(times, [(DIVIDED, DDP_ON_GLOO), (DIVIDED, WRAPPED_LOADER)])
+            bench.record("loading", row, seconds)
+            turns = len(times[DIVIDED])
+            loading_s = {
+                name: statistics.fmean(job.call(loading_steps.mean_loading_s, turns))
+                for name, job in started.items()
+            }
+            bench.record("loading-time", row, loading_s)
+            # The rank that finishes its part last does not wait for the other one.
+            by_rank = started[DIVIDED].call(loading_steps.times_outside_model, turns)
+            percent = 100 * statistics.fmean(map(min, *by_rank)) / seconds[DIVIDED]
+            bench.record("call-share", row, {DIVIDED: percent}, "%")
+            bench.at_most("division, checks and join", percent, MAX_CHECK_PERCENT, "%")
+
+
+@goal("D8", AUTOCAST_PARTS)
+def autocast_on_slow_link(bench: Bench) -> None:
+    """A GPT that really computes under bfloat16 autocast, on two hosts with 1 Gbit/s."""
+    names = (NO_COMMUNICATION, DDP_ON_GLOO, GLOO_BF16, "hora", DIVIDED)
+    workload = models.GPT if bench.is_quick else models.GPT_SGD
+    with (
+        emulated(bench, Setup(hosts=2, mbit=1000)) as network,
+        start_jobs(bench, network, names, divides_cores=True, keeps_freed_memory=False) as started,
+    ):
+        for row in filter(bench.selects, AUTOCAST_PARTS):
+            for job in started.values():
+                job.call(scaling_steps.prepare_autocast, workload, AUTOCAST_PARTS[row])
+            steps = time_steps(bench, started, Schedule(turns=6), run_step)
+            seconds = Figures(steps.seconds, itertools.product([DIVIDED], names[1:-1]))
+            megabytes = Figures(steps.megabytes, ())
+            bench.record("autocast", row, seconds)
+            bench.record("autocast-bytes", row, megabytes, "MB")
+            check_difference(bench, seconds, DIVIDED, DDP_ON_GLOO, must_win=True)
+            if DDP_ON_GLOO in seconds:
+                share = megabytes[DIVIDED] / megabytes[DDP_ON_GLOO]
+                bench.at_most("share of Gloo's bytes", share, 0.5)
+            # Without overlap, the transfer would follow the whole backward pass.
+            bench.at_most("time over wrap_optimizer's", seconds[DIVIDED] / seconds["hora"], 1.05)
