@@ -35,6 +35,8 @@ nav:
       - FAQ: faq.md
   - Guides:
       - guides/training.md
+      - guides/dividing-a-model.md
+      - guides/balancing.md
       - guides/verify.md
       - guides/collectives.md
       - guides/running.md
@@ -55,6 +57,7 @@ nav:
   - Concepts:
       - Data parallelism: concepts/data-parallelism.md
       - Averaging in the backward pass: concepts/wrap-optimizer.md
+      - Divided calls: concepts/divided-calls.md
       - Dividing a loader: concepts/wrap-loader.md
       - The optimizer's step: concepts/optimizer-step.md
       - Hierarchical allreduce: concepts/hierarchical.md
