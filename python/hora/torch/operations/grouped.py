@@ -21,6 +21,7 @@ from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import (
     as_group,
+    run_group_gathering,
     start_gathering,
     start_group,
     start_group_in_place,
@@ -165,7 +166,7 @@ def grouped_allgather(
     group = as_group(tensors, "grouped_allgather")
     options = Options(ALLGATHER, process_set=process_set, priority=priority)
     if not needs_grad(*group):
-        return [part.tensor for part in start_gathering(name, group, options, blocking=True).wait()]
+        return [part.tensor for part in run_group_gathering(name, group, options)]
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = start_gathering(name, group, options, blocking=True)

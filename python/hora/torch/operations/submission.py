@@ -34,6 +34,7 @@ __all__ = [
     "as_group",
     "gathered_tensor",
     "run_gathering",
+    "run_group_gathering",
     "start",
     "start_gathering",
     "start_group",
@@ -97,10 +98,7 @@ def start_gathering(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[GatherResult]]:
     """Starts an allgather or alltoall; a 0-dim tensor counts as one row."""
-    handle = _try_submit(name, tensors, None, options, blocking)
-    if handle is None:
-        sources = _prepare(name, tensors, options, _dense_rows)
-        handle = _submit_prepared(name, sources, None, options, blocking)
+    handle = _submit_gathering(name, tensors, options, blocking)
     specs = [(tensor.dtype, tuple(tensor.shape[1:]), tensor.device) for tensor in tensors]
 
     def finish(_: Any) -> list[GatherResult]:
@@ -116,12 +114,17 @@ def run_gathering(name: str | None, tensor: torch.Tensor, options: Options) -> G
     """Runs an allgather or alltoall of one tensor. Faster than waiting for ``start_gathering``."""
     gathered = race_check.run(name, tensor, None, options)
     if gathered is None:
-        return start_gathering(name, [tensor], options, blocking=True).wait()[0]
-    if (capsule := gathered.export_like(tensor)) is not None:
-        result = from_dlpack(capsule)
-    else:
-        result = gathered_tensor(gathered, tensor.dtype, tensor.shape[1:], tensor.device)
-    return GatherResult(result, gathered.first_dims)
+        return run_group_gathering(name, [tensor], options)[0]
+    return _gather_result(gathered, tensor)
+
+
+def run_group_gathering(
+    name: str | None, tensors: list[torch.Tensor], options: Options
+) -> list[GatherResult]:
+    """Like ``run_gathering``, for several tensors."""
+    handle = _submit_gathering(name, tensors, options, blocking=True)
+    handle.wait()
+    return list(map(_gather_result, handle.gathered(), tensors))
 
 
 def as_group(tensors: Sequence[torch.Tensor], what: str) -> list[torch.Tensor]:
@@ -152,6 +155,24 @@ def gathered_tensor(
     # set_() instead of view(): autograd forbids in-place changes to a view that a Function returns.
     result = torch.empty(0, dtype=dtype, device=device).set_(memory.untyped_storage())
     return result.resize_(shape)  # the storage has this size, so nothing is copied
+
+
+def _submit_gathering(
+    name: str | None, tensors: list[torch.Tensor], options: Options, blocking: bool
+) -> Handle[Any]:
+    handle = _try_submit(name, tensors, None, options, blocking)
+    if handle is None:
+        sources = _prepare(name, tensors, options, _dense_rows)
+        handle = _submit_prepared(name, sources, None, options, blocking)
+    return handle
+
+
+def _gather_result(gathered: _core.Gathered, own: torch.Tensor) -> GatherResult:
+    if (capsule := gathered.export_like(own)) is not None:
+        result = from_dlpack(capsule)
+    else:
+        result = gathered_tensor(gathered, own.dtype, own.shape[1:], own.device)
+    return GatherResult(result, gathered.first_dims)
 
 
 def _start_out_of_place_slow(

@@ -13,7 +13,7 @@ from hora.errors import UsageError
 from hora.process_sets import rank_in_set
 from hora.torch.operations.devices import receiving_gpu
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.submission import GatherResult, start_gathering
+from hora.torch.operations.submission import GatherResult, run_group_gathering, start_gathering
 from hora.torch.operations.validation import ALLGATHER, Options
 from hora.torch.parts import held_tensors
 from hora.torch.parts.held_tensors import Serialized, as_bytes
@@ -150,7 +150,7 @@ def gather_rows(
     sent += [torch.empty(each, dtype=dtype, device="cpu") for each in shapes]
     options = Options(ALLGATHER, process_set=batch.process_set)
     with batch.ending_on_mismatch(on_gpu):
-        from_host = start_gathering(batch.operation, sent, options, blocking=True).wait()
+        from_host = run_group_gathering(batch.operation, sent, options)
     host_lists = from_host[len(host_rows) :]
     needs_gpu = [x._receive(y) for x, y in zip(lists, host_lists, strict=False)]
     if on_gpu is None and any(needs_gpu):  # only other ranks have such tensors
