@@ -22,6 +22,7 @@ from types import ModuleType
 
 from benchmarks.goals import (
     algorithm_goals,
+    autocast_goals,
     balance_goals,
     cluster_goals,
     data_parallel_goals,
@@ -61,6 +62,7 @@ SUITES = {
         recovery_goals,
     ),
     "data_parallel": goals_of(balance_goals, data_parallel_goals),
+    "autocast": goals_of(autocast_goals),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
 }
@@ -68,6 +70,7 @@ GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()
 # The rows that the manual shows, in the order of its tables. Together they take about 80 minutes.
 PUBLISHED = [
     *SUITES["data_parallel"],
+    *SUITES["autocast"],
     *(
         "T16",
         "T14",

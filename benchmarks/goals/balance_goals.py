@@ -57,12 +57,12 @@ def _by_name(*cases: Case) -> dict[str, Case]:
 ENCODER_CASES = _by_name(
     Case(ENCODER, INSTRUCTIONS, 32, turns=8),
     Case(ENCODER, SENTENCES, 32, turns=10),
-    Case(ENCODER, REVIEWS, 16, turns=3),
+    Case(ENCODER, REVIEWS, 16, turns=6),
 )
 DECODER_CASES = _by_name(
-    Case(DECODER, INSTRUCTIONS, 16, turns=3),
-    Case(DECODER, SENTENCES, 16, turns=3),
-    Case(DECODER, REVIEWS, 8, turns=2),
+    Case(DECODER, INSTRUCTIONS, 16, turns=6),
+    Case(DECODER, SENTENCES, 16, turns=8),
+    Case(DECODER, REVIEWS, 8, turns=4),
 )
 LINKS = {"1 Gbit/s": 1000, "10 Gbit/s": 10_000}
 # The least speed of mask against other variants, by the model and the lengths.
@@ -74,6 +74,7 @@ MIN_SPEEDS = {
 PAIRS = [
     *itertools.product((MASKED, DIVIDED, AUTO_SHARES), (DDP_ON_GLOO,)),
     (MASKED, REBALANCED),
+    (AUTO_SHARES, ONE_PROCESS),
     (BOTH_OPTIONS, DIVIDED),
     *((AUTO_SHARES, name) for name in FIXED_SHARES),
 ]
@@ -128,12 +129,17 @@ def sized(bench: Bench, case: Case) -> Case:
     return replace(case, turns=turns, is_tiny=bench.is_quick)
 
 
-def measure(bench: Bench, started: dict[str, Ranks], case: Case) -> Samples:
-    """Lets the variants take turns, each turn with a new batch, and returns their times."""
+def measure(
+    bench: Bench, started: dict[str, Ranks], case: Case, uses_all_cores: bool = True
+) -> Samples:
+    """Lets the variants take turns, each turn with a new batch, and returns their times.
+
+    With ``uses_all_cores``, a single process has one thread for each of its cores.
+    """
     case = sized(bench, case)
     for name, job in started.items():
         threads = len(job.call(os.sched_getaffinity, 0)[0]) if ONE_PROCESS in name else 1
-        job.call(balance_steps.prepare, case, name, threads)
+        job.call(balance_steps.prepare, case, name, threads if uses_all_cores else 1)
     return time_steps(bench, started, Schedule(case.turns, warmup_steps=0)).seconds
 
 
@@ -197,10 +203,11 @@ def decoder_with_different_lengths(bench: Bench) -> None:
 @goal("D3")
 def slow_rank(bench: Bench) -> None:
     """Fine-tuning of MiniLM on texts of one length, if one rank has a third of a core."""
-    case = Case(ENCODER, EQUAL, 32, turns=6)
-    names = (DDP_ON_GLOO, *FIXED_SHARES, AUTO_SHARES)
+    case = Case(ENCODER, EQUAL, 32, turns=10)
+    names = (DDP_ON_GLOO, ONE_PROCESS, *FIXED_SHARES, AUTO_SHARES)
     with start_variants(bench, ONE_HOST, names) as started, busy_processes(started[DDP_ON_GLOO], 1):
-        times = measure(bench, started, case)
+        # A second thread of the single process would wait for the busy core in every operator.
+        times = measure(bench, started, case, uses_all_cores=False)
     seconds = record(bench, "slow-rank", case.name, times)
     best_s = min(seconds[name] for name in FIXED_SHARES)
     bench.at_least("best fixed shares, speed against DDP", seconds[DDP_ON_GLOO] / best_s, 1.9)
@@ -210,7 +217,7 @@ def slow_rank(bench: Bench) -> None:
 @goal("D4")
 def balanced_job(bench: Bench) -> None:
     """Cost of mask and shares="auto" if the lengths and the ranks are equal."""
-    case = Case(ENCODER, EQUAL, 32, turns=14)
+    case = Case(ENCODER, EQUAL, 32, turns=40)
     with start_variants(bench, ONE_HOST, (DDP_ON_GLOO, DIVIDED, BOTH_OPTIONS)) as started:
         seconds = record(bench, "balanced", case.name, measure(bench, started, case))
     bench.at_most("time over that without them", seconds[BOTH_OPTIONS] / seconds[DIVIDED], 1.02)
@@ -219,7 +226,7 @@ def balanced_job(bench: Bench) -> None:
 @goal("D5", LINKS)
 def different_lengths_on_two_hosts(bench: Bench) -> None:
     """Fine-tuning of MiniLM on texts of different lengths, on two hosts."""
-    case = Case(ENCODER, INSTRUCTIONS, 32, turns=3)
+    case = Case(ENCODER, INSTRUCTIONS, 32, turns=6)
     for link in filter(bench.selects, LINKS):
         with start_variants(bench, Setup(2, LINKS[link]), (*DDP_VARIANTS, MASKED)) as started:
             record(bench, "encoder-hosts", f"{case.name}, {link}", measure(bench, started, case))
@@ -228,7 +235,7 @@ def different_lengths_on_two_hosts(bench: Bench) -> None:
 @goal("D6")
 def different_lengths_on_eight_ranks(bench: Bench) -> None:
     """Computation of the slowest of 8 ranks, derived from the times of their pieces."""
-    case = sized(bench, Case(ENCODER, INSTRUCTIONS, 64, turns=3))
+    case = sized(bench, Case(ENCODER, INSTRUCTIONS, 64, turns=6))
     times: Samples = {name: [] for name in (DDP_ON_GLOO, REBALANCED, MASKED)}
     with start_variants(bench, ONE_HOST, [DDP_ON_GLOO]) as started:
         (job,) = started.values()

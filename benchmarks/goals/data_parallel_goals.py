@@ -7,25 +7,20 @@ import statistics
 import tempfile
 from dataclasses import replace
 
-from benchmarks.goals import loader_steps, loading_steps, models, scaling_steps
+from benchmarks.goals import loader_steps, loading_steps
 from benchmarks.goals.balance_goals import ONE_HOST, download, start_variants
 from benchmarks.goals.balance_steps import ENCODER
 from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec, Link
 from benchmarks.goals.loading_steps import Case
 from benchmarks.goals.measure import Bench, Variant, goal
-from benchmarks.goals.network_goals import Setup, emulated
-from benchmarks.goals.packing_goals import run_step
 from benchmarks.goals.paired import Figures
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DIVIDED,
-    GLOO_BF16,
-    NO_COMMUNICATION,
     WRAPPED_LOADER,
 )
-from benchmarks.goals.scaling_goals import check_difference
 from benchmarks.goals.step_cost_goals import LAYOUTS, record_estimates
-from benchmarks.goals.step_timing import Schedule, start_jobs, time_steps
+from benchmarks.goals.step_timing import Schedule, time_steps
 
 CLASS_COUNTS = (10, 1000)  # a rank's outputs then have 1.3 KB and 128 KB
 MAX_ADDED_S = {"one host": 0.5e-3, "two hosts": 0.8e-3}
@@ -34,8 +29,6 @@ LOADING_CASES = {
     case.name: case
     for case in (Case(224, 16, turns=4), Case(64, 32, turns=10), Case(0, 32, turns=4))
 }
-# The rows of each rank. A weight that is a power of two would leave the gradients' low bytes zero.
-AUTOCAST_PARTS = {"Equal parts": (12, 12), "Unequal parts": (12, 11)}
 
 
 @goal("T17", LAYOUTS)
@@ -47,11 +40,10 @@ def time_added_by_whole_batch_loss(bench: Bench) -> None:
             Variant(call, loader_steps.step_with, (call, classes), job)
             for call in loader_steps.CALLS
         ]
-        times = bench.times(variants, seconds=5)
+        times = bench.times(variants, seconds=5, pairs=list(loader_steps.BASELINES.items()))
         case = f"{layout}, {classes:,} classes"
         bench.record("whole-batch-step", case, dict(times))
-        saved = times.differences.get(loader_steps.NO_CALL, {})
-        if added := {call: replace(each, mean=-each.mean) for call, each in saved.items()}:
+        if added := {x: each[loader_steps.BASELINES[x]] for x, each in times.differences.items()}:
             record_estimates(bench, "whole-batch-added", case, added, "s")
             if classes == min(CLASS_COUNTS):
                 bench.at_most(f"added by {DIVIDED}", added[DIVIDED].mean, MAX_ADDED_S[layout], "s")
@@ -85,28 +77,3 @@ def loading_whole_batches(bench: Bench) -> None:
             percent = 100 * statistics.fmean(map(min, *by_rank)) / seconds[DIVIDED]
             bench.record("call-share", row, {DIVIDED: percent}, "%")
             bench.at_most("division, checks and join", percent, MAX_CHECK_PERCENT, "%")
-
-
-@goal("D8", AUTOCAST_PARTS)
-def autocast_on_slow_link(bench: Bench) -> None:
-    """A GPT that really computes under bfloat16 autocast, on two hosts with 1 Gbit/s."""
-    names = (NO_COMMUNICATION, DDP_ON_GLOO, GLOO_BF16, "hora", DIVIDED)
-    workload = models.GPT if bench.is_quick else models.GPT_SGD
-    with (
-        emulated(bench, Setup(hosts=2, mbit=1000)) as network,
-        start_jobs(bench, network, names, divides_cores=True, keeps_freed_memory=False) as started,
-    ):
-        for row in filter(bench.selects, AUTOCAST_PARTS):
-            for job in started.values():
-                job.call(scaling_steps.prepare_autocast, workload, AUTOCAST_PARTS[row])
-            steps = time_steps(bench, started, Schedule(turns=6), run_step)
-            seconds = Figures(steps.seconds, itertools.product([DIVIDED], names[1:-1]))
-            megabytes = Figures(steps.megabytes, ())
-            bench.record("autocast", row, seconds)
-            bench.record("autocast-bytes", row, megabytes, "MB")
-            check_difference(bench, seconds, DIVIDED, DDP_ON_GLOO, must_win=True)
-            if DDP_ON_GLOO in seconds:
-                share = megabytes[DIVIDED] / megabytes[DDP_ON_GLOO]
-                bench.at_most("share of Gloo's bytes", share, 0.5)
-            # Without overlap, the transfer would follow the whole backward pass.
-            bench.at_most("time over wrap_optimizer's", seconds[DIVIDED] / seconds["hora"], 1.05)

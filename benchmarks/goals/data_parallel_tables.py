@@ -78,7 +78,7 @@ def _with_margin(row: Row, name: str) -> str:
 
 
 def _slow_rank(rows: dict[str, Row]) -> str:
-    names = (DDP_ON_GLOO, *FIXED_SHARES, AUTO_SHARES)
+    names = (DDP_ON_GLOO, ONE_PROCESS, *FIXED_SHARES, AUTO_SHARES)
     return "".join(
         _times({case: row}, names, AUTO_SHARES, min(FIXED_SHARES, key=row.values.__getitem__))
         for case, row in rows.items()

@@ -12,15 +12,20 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.goals import models
+from benchmarks.goals import models, worker
 from benchmarks.goals.results import DIVIDED
 from benchmarks.goals.worker import Call
 
 NO_CALL = "no call"
+WHOLE_BATCHES = "Loading whole batches"  # the step trains on this rank's rows, without a call
 GATHER = "`gather(outputs, labels, with_grad=True)`"
 MEAN = "`mean(loss, count, with_grad=True)`"
 PLAIN_MEAN = "`mean(loss)`"  # only for printing; the step trains on the loss of its own part
-CALLS = (NO_CALL, DIVIDED, GATHER, MEAN, PLAIN_MEAN)
+# The step to which each call adds its time.
+BASELINES = {DIVIDED: WHOLE_BATCHES} | dict.fromkeys(
+    (WHOLE_BATCHES, GATHER, MEAN, PLAIN_MEAN), NO_CALL
+)
+CALLS = (NO_CALL, *BASELINES)
 BATCH_SIZE = 64  # of both ranks together
 BATCHES = 500
 
@@ -47,12 +52,15 @@ def endless(loader: Iterable[Any]) -> Iterator[Any]:
 def step_with(call: str, classes: int) -> Call:
     """Returns a step of a classifier that makes one of ``CALLS``, including its next batch."""
     model, optimizer, loader, whole_loader = _script(classes)
-    batches = endless(whole_loader if call == DIVIDED else loader)
+    batches = endless(whole_loader if call in (DIVIDED, WHOLE_BATCHES) else loader)
     if call == DIVIDED:
         model = hvd.data_parallel(model)
+    own_rows = slice(worker.rank * BATCH_SIZE // 2, (worker.rank + 1) * BATCH_SIZE // 2)
 
     def step() -> None:
         inputs, labels = next(batches)
+        if call == WHOLE_BATCHES:
+            inputs, labels = inputs[own_rows], labels[own_rows]
         optimizer.zero_grad()
         outputs = model(inputs)
         if call == GATHER:

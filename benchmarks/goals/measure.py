@@ -197,11 +197,13 @@ class Bench(ExitStack):
         """Returns the size at which a row of ``nbytes`` is measured in this run."""
         return min(nbytes, 64 * KIB) if self.is_quick else nbytes
 
-    def times(self, variants: Sequence[Variant], seconds: float) -> Figures:
+    def times(
+        self, variants: Sequence[Variant], seconds: float, pairs: Sequence[tuple[str, str]] = ()
+    ) -> Figures:
         """Interleaves the variants for about ``seconds``, and returns the median time of each.
 
-        Of several variants with the same name, the fastest counts. The first variant is
-        compared with each other one.
+        Of several variants with the same name, the fastest counts. The result has the differences
+        of ``pairs``. By default, the first variant is compared with each other one.
         """
         jobs = [self.jobs.get(variant.job) for variant in variants]
         try:
@@ -219,7 +221,7 @@ class Bench(ExitStack):
             previous = samples.get(variant.name, timer.samples)
             samples[variant.name] = min(previous, timer.samples, key=statistics.median)
         first, *others = samples
-        return Figures(samples, [(first, other) for other in others], statistics.median)
+        return Figures(samples, pairs or [(first, x) for x in others], statistics.median)
 
     @staticmethod
     def _interleave(timers: list[Timer], seconds: float) -> None:

@@ -7,12 +7,33 @@ from pathlib import Path
 
 from benchmarks.goals import plot
 from benchmarks.goals.markdown import TIE, speed_text
-from benchmarks.goals.recorded_gradients import AUTOCAST, FLOAT32
-from benchmarks.goals.results import DDP_ON_GLOO, ROOT, Row, Tables
+from benchmarks.goals.results import (
+    AUTO_SHARES,
+    DDP_ON_GLOO,
+    DIVIDED,
+    GLOO_BF16,
+    GROUPED,
+    MASKED,
+    ONE_PROCESS,
+    REBALANCED,
+    ROOT,
+    Row,
+    Tables,
+    load,
+    path_of,
+)
 
 CHART = ROOT / "docs" / "overview-results.svg"
 RESTART_CASE = "Hugging Face `Trainer`, lost rank"
-COLORS = {"Gloo": "#d55e00", "Horovod": "#0072b2"}  # of the bars, by peer
+# The label of each way to train without hora, other than plain DDP.
+ALTERNATIVES = {
+    REBALANCED: "batch_rebalance",
+    GROUPED: "grouping, which changes the weights",
+    ONE_PROCESS: "one process",
+    GLOO_BF16: "bf16_compress_hook",
+    "Horovod": "Horovod",
+}
+COLORS = {"Against DDP on Gloo": "#d55e00", "Against the best alternative": "#0072b2"}
 TICKS = (0.25, 0.5, 0.7, 1, 1.5, 2, 3, 5, 10, 20)
 TIE_OPACITY = 0.35
 
@@ -24,17 +45,32 @@ class Case:
     title: str
     table: str
     row: str
+    column: str  # that of hora
 
 
-CASES = tuple(
-    Case(f"{work}\n{gbit} Gbit/s, {kind}", table, f"{row}, 2 hosts, {gbit} Gbit/s, {kind}")
-    for gbit in (1, 10)
-    for work, table, row in (
-        ("Simulated step", "packed-steps", "step"),
-        ("Allreduce", "packed-allreduce", "allreduce"),
-    )
-    for kind in (FLOAT32, AUTOCAST)
+CASES = (
+    Case("MiniLM, instructions\nmask", "encoder", "MiniLM, instructions, batch 32", MASKED),
+    Case("MiniLM, short sentences\nmask", "encoder", "MiniLM, short sentences, batch 32", MASKED),
+    Case("MiniLM, reviews\nmask", "encoder", "MiniLM, reviews, batch 16", MASKED),
+    Case(
+        "DistilGPT-2, instructions\nmask", "decoder", "DistilGPT-2, instructions, batch 16", MASKED
+    ),
+    Case(
+        'MiniLM, one slow rank\nshares="auto"',
+        "slow-rank",
+        "MiniLM, equal lengths, batch 32",
+        AUTO_SHARES,
+    ),
+    Case("GPT under autocast\n2 hosts, 1 Gbit/s", "autocast", "Equal parts", DIVIDED),
+    Case("ResNet-18\n2 hosts, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s", "hora"),
+    Case("ResNet-18\n2 hosts, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s", "hora"),
 )
+
+
+def saved_tables() -> Tables:
+    """Returns the published tables of the suites that the chart shows."""
+    suites = ("comparisons", "data_parallel", "autocast")
+    return {name: rows for each in suites for name, rows in load(path_of(each)).items()}
 
 
 def measured_cases(tables: Tables) -> dict[Case, Row]:
@@ -43,8 +79,10 @@ def measured_cases(tables: Tables) -> dict[Case, Row]:
     return {case: row for case, row in rows.items() if row}
 
 
-def _column_of(peer: str, row: Row) -> str:
-    return DDP_ON_GLOO if peer == "Gloo" and DDP_ON_GLOO in row.values else peer
+def _peers_of(row: Row) -> list[str]:
+    """Returns the columns of DDP and, if the row has any, of the fastest alternative."""
+    measured = sorted(row.values.keys() & ALTERNATIVES, key=row.values.__getitem__)
+    return [DDP_ON_GLOO, *measured[:1]]
 
 
 def _restart_sentence(tables: Tables) -> str:
@@ -60,7 +98,7 @@ def _restart_sentence(tables: Tables) -> str:
 
 def summary(tables: Tables) -> str:
     """Returns the README's chart and the time of a restart."""
-    description = "hora's speed against Gloo and Horovod on two hosts"
+    description = "The speed of a training step with hora, against DDP and the best alternative"
     chart = f"![{description}]({CHART.relative_to(ROOT)})" if measured_cases(tables) else ""
     return "\n\n".join(filter(None, (chart, _restart_sentence(tables))))
 
@@ -73,36 +111,34 @@ def draw_chart(tables: Tables, target: Path) -> None:
     cases = measured_cases(tables)
     figure = Figure(figsize=(6.4, 0.9 + 0.48 * len(cases)), layout="constrained")
     axes = figure.subplots()
-    for line, row in enumerate(cases.values()):
-        peers = [peer for peer in COLORS if _column_of(peer, row) in row.values]
-        for index, peer in enumerate(peers):
-            column = _column_of(peer, row)
-            text = speed_text(row, "hora", column)
-            speed = row.speed("hora", column)
+    for line, (case, row) in enumerate(cases.items()):
+        peers = _peers_of(row)
+        for index, (peer, color) in enumerate(zip(peers, COLORS.values(), strict=False)):
+            text = speed_text(row, case.column, peer)
+            speed = row.speed(case.column, peer)
             opacity = TIE_OPACITY if text == TIE else 1
             position = line + 0.4 * (index - (len(peers) - 1) / 2)
-            axes.barh(position, speed - 1, height=0.38, left=1, color=COLORS[peer], alpha=opacity)
+            axes.barh(position, speed - 1, height=0.38, left=1, color=color, alpha=opacity)
             axes.annotate(
-                text,
-                (speed, position),
-                xytext=(3 if speed >= 1 else -3, 0),
+                f"{text} ({ALTERNATIVES[peer]})" if peer in ALTERNATIVES else text,
+                (max(speed, 1), position),
+                xytext=(3, 0),
                 textcoords="offset points",
-                ha="left" if speed >= 1 else "right",
                 va="center",
                 size=8,
             )
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set_xscale("log")
-    axes.use_sticky_edges = False  # leaves room for the labels on both sides of 1×
+    axes.use_sticky_edges = False  # leaves room for the labels
     axes.margins(x=0.15)
     low, high = axes.get_xlim()
     axes.set_xticks([x for x in TICKS if low <= x <= high])
     axes.xaxis.set_major_formatter("{x:g}×")
-    axes.set_xlabel("hora's speed with 25 MB of real gradients (above 1× is faster)")
+    axes.set_xlabel("Speed of a real step on two ranks (above 1×, hora is faster)")
     axes.set_yticks(range(len(cases)), [case.title for case in cases])
     axes.set_ylim(len(cases) - 0.5, -0.5)
     axes.tick_params(axis="y", length=0)
     axes.spines["left"].set_visible(False)
-    legend = [Patch(color=color, label=f"Against {peer}") for peer, color in COLORS.items()]
+    legend = [Patch(color=color, label=label) for label, color in COLORS.items()]
     axes.legend(handles=legend, loc="lower right", frameon=False)
     plot.save(figure, target)

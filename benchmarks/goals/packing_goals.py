@@ -2,7 +2,7 @@
 
 All libraries send the real gradients of recorded_gradients.py, repeated to 25 MB. The checks of the
 bits and of the CPU time need an earlier version of hora that does not pack, such as 0.8.
-The README's chart shows these rows, so glibc also keeps its default settings.
+glibc also keeps its default settings.
 """
 
 from __future__ import annotations

@@ -272,8 +272,9 @@ def render(tables: Tables) -> dict[Path, str]:
         "stragglers": stragglers(algorithms["stragglers"]),
         "origin": origins(tables | algorithms),
     }
-    divided = load(path_of("data_parallel"))
-    training |= data_parallel_tables.blocks(divided) | {"data-parallel-origin": origins(divided)}
+    divided, autocast = load(path_of("data_parallel")), load(path_of("autocast"))
+    training |= data_parallel_tables.blocks(divided | autocast)
+    training |= {"data-parallel-origin": origins(divided), "autocast-origin": origins(autocast)}
     collectives = {
         name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
     }
@@ -283,7 +284,7 @@ def render(tables: Tables) -> dict[Path, str]:
         "many-cores": many_cores(tables),
         "freed-memory": freed_memory(tables),
     }
-    blocks[README] = {"summary": overview.summary(tables)}
+    blocks[README] = {"summary": overview.summary(tables | divided | autocast)}
     pages = {}
     for path, contents in blocks.items():
         pages[path] = path.read_text(encoding="utf-8")
@@ -292,13 +293,13 @@ def render(tables: Tables) -> dict[Path, str]:
     return pages
 
 
-def publish(changed: Container[str] = TABLES) -> None:
+def publish(changed: Container[str] = ALL_TABLES) -> None:
     """Updates the pages from the saved figures, and the chart if it shows a ``changed`` table."""
     tables = load(path_of("comparisons"))
     for path, text in render(tables).items():
         path.write_text(text, encoding="utf-8")
-    if any(case.table in changed for case in overview.measured_cases(tables)):
-        overview.draw_chart(tables, overview.CHART)
+    if any(case.table in changed for case in overview.CASES):
+        overview.draw_chart(overview.saved_tables(), overview.CHART)
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ def step_seconds(monkeypatch):
     def start_variants(_bench, _setup, names):
         return contextlib.nullcontext({name: job_at(2e-8) for name in names})
 
-    def measure(_, started, case):
+    def measure(_, started, case, **__):
         return {name: [seconds.get(name, 1.0)] * case.turns for name in started}
 
     monkeypatch.setattr(balance_goals, "start_variants", start_variants)

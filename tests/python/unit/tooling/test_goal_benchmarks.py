@@ -228,26 +228,26 @@ def test_step_times_follow_the_results(step_seconds, tmp_path, own, difference):
 @pytest.mark.parametrize(("own", "speed"), [(0.8, "1.2×"), (1.0, "tie"), (1.25, "0.80×")])
 def test_chart_follows_the_results(tmp_path, own, speed):
     times = {"hora": [own] * 2, "DDP on Gloo": [1.0] * 2, "Horovod": [3 * own] * 2}
+    times[results.ONE_PROCESS] = [4 * own] * 2
     figures = paired.Figures(times, packing_goals.PAIRS)
-    row = "step, 2 hosts, 10 Gbit/s, autocast"
-    outcome = Bench().measure(lambda bench: bench.record("packed-steps", row, figures))
+    row = "ResNet-18, 10 Gbit/s"
+    outcome = Bench().measure(lambda bench: bench.record("step-time", row, figures))
     tables = saved(tmp_path, outcome)
     assert "](docs/overview-results.svg)" in report.render(tables)[report.README]
     overview.draw_chart(tables, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text()
-    assert all(f">{text}<" in chart for text in (speed, "3.0×", "10 Gbit/s, autocast"))
+    assert all(f">{text}<" in chart for text in (speed, "3.0× (Horovod)", "2 hosts, 10 Gbit/s"))
+    assert "one process" not in chart
 
 
-def test_chart_is_measured_with_the_default_settings_of_glibc(packed_steps):
-    tables = Bench().measure(GOALS["T16"]).tables
-    assert tuple(overview.measured_cases(tables)) == overview.CASES
+def test_packed_gradients_are_measured_with_the_default_settings_of_glibc(packed_steps):
+    Bench().measure(GOALS["T16"])
     calls = step_timing.start_job.call_args_list
     assert {call.kwargs["keeps_freed_memory"] for call in calls} == {False}
 
 
 def test_readme_shows_all_of_its_cases():
-    tables = results.load(results.path_of("comparisons"))
-    assert tuple(overview.measured_cases(tables)) == overview.CASES
+    assert tuple(overview.measured_cases(overview.saved_tables())) == overview.CASES
     lines = [line for case in overview.CASES for line in case.title.splitlines()]
     assert all(f">{line}<" in overview.CHART.read_text() for line in lines)
 
@@ -317,7 +317,9 @@ def test_restart_sentence_follows_the_results(monkeypatch, times, seconds, cell)
     assert f"| {seconds} | 8.0 s | {cell} |" in pages[report.PAGE]
 
 
-@pytest.mark.parametrize("names", [("comparisons", "algorithms"), ("data_parallel",)])
+@pytest.mark.parametrize(
+    "names", [("comparisons", "algorithms"), ("data_parallel",), ("autocast",)]
+)
 def test_published_figures_are_of_one_release_and_one_machine(names):
     suites = [results.load(results.path_of(name)) for name in names]
     origins = {row.origin for each in suites for rows in each.values() for row in rows.values()}
@@ -511,7 +513,8 @@ def test_goal_that_cannot_run_gives_the_reason(monkeypatch, capsys, name):
     outcome = bench.measure(GOALS[name])
     assert (outcome.status, outcome.tables, bench.has_failed) == ("incomplete", {}, False)
     assert re.search(
-        "incomplete  (not here|build/.* builds it|.* no usable GPU)", capsys.readouterr().out
+        "incomplete  (not here|build/.* builds it|.* no usable GPU|.* no bfloat16 instructions)",
+        capsys.readouterr().out,
     )
 
 
