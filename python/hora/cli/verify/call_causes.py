@@ -14,9 +14,7 @@ from hora.cli.verify.records import CallDifference, Run, Sketch, TermGradient
 _INTERACTION_REMEDY = (
     "Return the rows, and combine them after the call, as for mixup or a contrastive, Dice or "
     "load-balancing loss. Inside the call, take any statistic of the batch from hvd.batch_mean or "
-    "hvd.batch_sum. Pass each tensor with rows, and any row numbers, as an argument. If the "
-    "function pads its rows to the largest one, as a detector does, give them one size before the "
-    "call"
+    "hvd.batch_sum. Pass each tensor with rows, and any row numbers, as an argument"
 )
 
 
@@ -112,14 +110,16 @@ def _totals(calls: Sequence[CallDifference]) -> Cause | None:
         if whole.gradient is None or not numpy.isfinite(whole.gradient).all():
             continue
         name = whole.call + f" (tensor {number + 1} of {len(wholes)})" * (len(wholes) > 1)
-        if cause := _total(name, whole.gradient, parts, calls[0].tolerance):
+        if cause := _total(calls[0], name, whole.gradient, parts):
             return cause
     return None
 
 
 def _total(
-    name: str, whole: Sketch, parts: Sequence[TermGradient], tolerance: float
+    call: CallDifference, name: str, whole: Sketch, parts: Sequence[TermGradient]
 ) -> Cause | None:
+    tolerance = call.tolerance
+
     def explains(weights: Sketch) -> bool:
         error = numpy.linalg.norm(columns @ weights - whole)
         return bool(error <= tolerance * numpy.linalg.norm(whole))
@@ -133,10 +133,7 @@ def _total(
         return Cause(f"The value of {name} is a sum over the rows", "Use hvd.batch_sum for it")
     weights = numpy.linalg.lstsq(columns, whole, rcond=None)[0]
     if not explains(weights) or abs(weights.sum() - 1) > 10 * tolerance:
-        return Cause(
-            f"The rows interact: the value of {name} is no sum or mean of independent rows",
-            _INTERACTION_REMEDY,
-        )
+        return _rows_interact(call, f"the value of {name} is no sum or mean of independent rows")
     if not is_mean:
         return Cause(
             f"The value of {name} is a mean over the rows",
@@ -163,7 +160,14 @@ def _interaction(call: CallDifference) -> Cause:
             "Pass the divisor of the part's mean as the count of hvd.batch_mean, and use "
             "hvd.batch_sum only for a sum. Compute any other value after the call",
         )
+    return _rows_interact(call, "a row's result depends on the other rows, or on its row number")
+
+
+def _rows_interact(call: CallDifference, evidence: str) -> Cause:
+    if not call.has_unequal_samples:
+        return Cause(f"The rows interact: {evidence}", _INTERACTION_REMEDY)
     return Cause(
-        "The rows interact: a row's result depends on the other rows, or on its row number",
-        _INTERACTION_REMEDY,
+        f"The rows interact: {evidence}. The samples differ in size",
+        "If the function pads them to the largest one, as a detector does, give them one size "
+        f"before the call. Otherwise: {_INTERACTION_REMEDY}",
     )

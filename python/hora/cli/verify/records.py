@@ -104,6 +104,7 @@ class CallDifference:
         is_repeatable: The undivided function has the same result in a second run.
         shapes: The undivided and the joined shape, if the former lacks the rows.
         depends_on_padding: A piece of this rank has other results with its full padding.
+        has_unequal_samples: An argument is a ``Samples`` of tensors with different shapes.
         in_dims: Other dimensions of the arguments, with which parts give the undivided results.
         whole_terms: Those of the undivided function.
         piece_terms: Those of each piece of this rank.
@@ -117,6 +118,7 @@ class CallDifference:
     is_repeatable: bool = True
     shapes: tuple[tuple[int, ...], ...] = ()
     depends_on_padding: bool = False
+    has_unequal_samples: bool = False
     in_dims: dict[str, int | None] = field(default_factory=dict)
     whole_terms: list[TermGradient] = field(default_factory=list)
     piece_terms: list[list[TermGradient]] = field(default_factory=list)

@@ -246,6 +246,13 @@ MISTAKES = {
         """,
         "The rows interact: a row's result",
     ),
+    "samples padded to the largest": (
+        """\
+        encode = divide(lambda items: model(nn.utils.rnn.pad_sequence(items).mean(0)))
+        call = lambda x: encode(Samples([x[: i + 1] for i in range(len(x))]))
+        """,
+        "The samples differ in size",
+    ),
     "mixup inside the call": (
         """\
         call = divide(lambda x: model(x + x[torch.randperm(len(x))]))

@@ -85,6 +85,7 @@ class Experiments:
 
     def _explain(self, found: CallDifference) -> None:
         division = self._division
+        found.has_unequal_samples = any(map(_has_unequal_samples, self._arguments.leaves))
         found.whole_terms = list(map(_gradient_of, self._whole.terms))
         for piece in division.pieces if division.part.size else ():
             rows = piece_rows(division, piece)
@@ -283,3 +284,8 @@ def _gradient_of(term: Term) -> TermGradient:
         except RuntimeError:  # a reentrant checkpoint supports only backward()
             pass
     return TermGradient(term.call, term.weight, gradient)
+
+
+def _has_unequal_samples(leaf: Leaf) -> bool:
+    items = leaf.value if isinstance(leaf.value, Samples) else ()
+    return len({each.shape for each in items if isinstance(each, ARRAYS)}) > 1
