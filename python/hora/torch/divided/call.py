@@ -282,7 +282,7 @@ class Call:
         if shares is not None and self._ranks > 1 and len(shares) != self._ranks:
             raise UsageError(
                 f"data_parallel: shares has {len(shares)} numbers, but the job has {self._ranks} "
-                'ranks. Pass one number per rank, or "auto"'
+                f'ranks. Pass one number per rank or "auto", or run with -np {len(shares)}'
             )
         return shares if self._ranks > 1 else None
 

@@ -8,7 +8,9 @@ from typing import Any, TypeVar, overload
 
 from torch import nn
 
+from hora._internal import script_warnings
 from hora.errors import UsageError
+from hora.membership.detect import is_elastic
 from hora.torch.divided.call import Function, start_call
 from hora.torch.divided.module import DividedContainer, DividedModule
 from hora.torch.divided.options import Dims, Names, Options, Shares, Signature
@@ -99,6 +101,11 @@ def data_parallel(
     """
     options = Options(in_dims, out_dims, mask, padded, padded_results, pieces, shares)
     options.check()
+    if isinstance(shares, (list, tuple)) and is_elastic():
+        script_warnings.warn(
+            f"data_parallel: shares fits only {len(shares)} ranks, so this elastic job ends with "
+            'an error if it shrinks or grows. Pass shares="auto"'
+        )
     rebuild = functools.partial(data_parallel, **options._asdict())
     if function is None:
         return rebuild

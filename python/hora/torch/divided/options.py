@@ -57,7 +57,7 @@ class Options(NamedTuple):
                 "data_parallel: mask is a function, so no argument is known to be padded. Name "
                 'those that are, as in padded=["input_ids"]'
             )
-        if not (self.shares is None or self.shares == "auto" or _are_shares(self.shares)):
+        if not (self.shares is None or _are_shares(self.shares)):
             raise _invalid(
                 "shares", self.shares, '"auto", or a list of one positive number per rank'
             )
@@ -130,9 +130,12 @@ def _is_int(value: object) -> bool:
 
 
 def _are_shares(shares: object) -> bool:
+    if isinstance(shares, str):
+        return shares == "auto"
     if not isinstance(shares, (list, tuple)) or not shares:
         return False
-    return all(isinstance(each, numbers.Real) and 0 < float(each) < math.inf for each in shares)
+    are_positive = all(isinstance(each, numbers.Real) and float(each) > 0 for each in shares)
+    return are_positive and sum(shares) < math.inf
 
 
 def _invalid(option: str, value: object, expected: str) -> UsageError:

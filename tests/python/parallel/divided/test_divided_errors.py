@@ -410,6 +410,8 @@ def test_ranks_that_make_different_collectives_inside_the_call(hvd):
         {"mask": "mask", "pieces": 0},
         {"shares": [1, 0]},
         {"shares": "equal"},
+        {"shares": numpy.array([2, 1])},
+        {"shares": [1e308, 1e308]},
     ],
 )
 def test_invalid_option_is_rejected_at_once(hvd, options):
@@ -418,5 +420,13 @@ def test_invalid_option_is_rejected_at_once(hvd, options):
 
 
 def test_shares_need_one_number_per_rank(hvd):
-    with pytest.raises(hvd.UsageError, match="shares has 9 numbers"):
+    with pytest.raises(hvd.UsageError, match=r"shares has 9 numbers.* -np 9"):
         hvd.data_parallel(torch.neg, shares=[1] * 9)(torch.ones(4))
+
+
+def test_fixed_shares_get_a_warning_in_an_elastic_job(hvd, monkeypatch, recwarn):
+    monkeypatch.setattr("hora.torch.divided.interface.is_elastic", lambda: True)
+    for shares in (None, "auto", [2, 1]):
+        hvd.data_parallel(torch.neg, shares=shares)
+    (warning,) = recwarn
+    assert "shares fits only 2 ranks" in str(warning.message)
