@@ -212,6 +212,8 @@ def permissions():
 def download_and_train():
     os.makedirs("data/raw")
     os.mkdir("checkpoints")
+    os.makedirs("runs/1/code")
+    write("runs/1/code/config", "w")
     write("data/raw/images.part", "w", "images")
     os.rename("data/raw/images.part", "data/raw/images")
     os.symlink("raw/images", "data/link")
@@ -228,7 +230,7 @@ def download_and_train():
     os.unlink("removed")
     write("checkpoints/1", "w", "trained")
     os.rename("checkpoints/1", "replaced")
-    write("data/raw/late", "w")
+    write("runs/1/late", "w")
     start_training()  # as another rank does
 
 

@@ -14,7 +14,12 @@ _BLOCK_BYTES = 1 << 20
 
 
 def find(overlay: Overlay) -> dict[str, bytes]:
-    """Returns the digest of each new file, by its path.
+    """Returns the digest of each new file, by its path."""
+    return {path: digest for path in _new_files(overlay) if (digest := _digest(overlay, path))}
+
+
+def _new_files(overlay: Overlay) -> Iterator[str]:
+    """Yields the path of each new file.
 
     It omits the files of a folder in which the script has changed an existing file. That change is
     discarded, and a new file such as an index may depend on it.
@@ -33,17 +38,22 @@ def find(overlay: Overlay) -> dict[str, bytes]:
                 elif folder not in inconsistent and not os.path.lexists(path):
                     yield path
 
-    return {path: digest for path in walk("/") if (digest := _digest(overlay, path))}
+    return walk("/")
 
 
 def keep(overlay: Overlay, digests: dict[str, bytes]) -> None:
     """Moves those results of ``find`` that have not changed to their real paths.
 
-    It replaces no file. If it raises, it has kept none, because a dataset must be complete.
+    It omits a new folder in which the training has written, because a script may refuse to reuse
+    its output folder. It replaces no file. If it raises, it has kept none, because a dataset must
+    be complete.
     """
+    unchanged = {path for path, digest in digests.items() if _digest(overlay, path) == digest}
+    outputs = {_first_new_part(path) for path in _new_files(overlay) if path not in unchanged}
+    kept = sorted(path for path in unchanged if _first_new_part(path) not in outputs)
     with ExitStack() as undo:
-        for path, digest in digests.items():
-            if _digest(overlay, path) != digest or os.path.lexists(path):
+        for path in kept:
+            if os.path.lexists(path):
                 continue
             folder = os.path.dirname(path)
             _make_folder(overlay, folder, undo)
@@ -57,6 +67,12 @@ def keep(overlay: Overlay, digests: dict[str, bytes]) -> None:
                 with suppress(FileNotFoundError):
                     os.unlink(temporary)
         undo.pop_all()
+
+
+def _first_new_part(path: str) -> str:
+    """Returns the outermost folder of a new file that does not exist yet, or else the file."""
+    folder = os.path.dirname(path)
+    return path if os.path.lexists(folder) else _first_new_part(folder)
 
 
 def _make_folder(overlay: Overlay, path: str, undo: ExitStack) -> None:
