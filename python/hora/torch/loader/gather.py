@@ -87,8 +87,8 @@ def _flatten(name: str, value: Any) -> list[tuple[str, Any]]:
     if not isinstance(value, (Mapping, *_OBJECTS)):
         raise UsageError(
             f"gather: {name} is a {type(value).__name__}. Pass a tensor, an array or a list with "
-            "the results for this rank's samples, or a dict of those. For a single number, use "
-            "loader.sum or loader.mean"
+            "the results for this rank's samples, or a dict or namedtuple of those. For a single "
+            "number, use loader.sum or loader.mean"
         )
     inner = dict(_named_fields(name, value)) if _has_fields(value) else {}
     # The order of a dict may differ between the ranks.

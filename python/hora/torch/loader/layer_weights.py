@@ -6,6 +6,8 @@ from itertools import chain
 
 import torch
 
+from hora._internal.script_warnings import warn
+from hora.diagnosis.advice import DATA_PARALLEL_REMEDY
 from hora.torch.loader.part_weights import optimizers_with_loader
 from hora.torch.loader.passes import running_passes
 from hora.torch.operations.autograd import graph_nodes
@@ -18,6 +20,8 @@ def loader_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float 
     The weight is that of the optimizer which holds the layer's ``parameter``, or else the nearest
     parameter before its ``input``. Without such an optimizer, and in an iteration under
     ``no_grad``, it is that of the running iterations if they divide their batches alike.
+
+    Unless that optimizer omits its gradient, only an input of one row counts as a repeated sample.
     """
     passes = running_passes()
     optimizers = optimizers_with_loader()
@@ -29,12 +33,26 @@ def loader_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float 
             reducer = each._reducer
             if each._share and not reducer.is_suspended and held in map(id, reducer.parameters):
                 is_replaced = each._script_weight is not None and each._share.size > 0
-                return None if is_replaced else each._share.size
+                weight = None if is_replaced else each._share.size
+                return weight if torch.is_grad_enabled() else _unless_other_data(weight, input)
         return None
     parts = [each.latest for each in evaluations or passes if each.latest is not None]
     if len({each.division for each in parts}) != 1 or parts[0].is_equal:
         return None
-    return parts[0].size
+    return _unless_other_data(parts[0].size, input)
+
+
+def _unless_other_data(weight: float | None, input: torch.Tensor) -> float | None:
+    """Keeps several rows of a rank that repeats a sample, because they may be other data."""
+    if weight != 0 or len(input) == 1:
+        return weight
+    warn(
+        "wrap_loader: the latest batch has no sample for this rank, which repeats one. "
+        f"SyncBatchNorm has got {len(input)} rows, and counts them in its statistics. Ignore this "
+        f"warning if they are other data. Otherwise pass drop_last=True. {DATA_PARALLEL_REMEDY}",
+        RuntimeWarning,
+    )
+    return None
 
 
 def _nearest_held(parameter: torch.Tensor | None, input: torch.Tensor) -> int | None:

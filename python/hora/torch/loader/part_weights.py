@@ -20,7 +20,7 @@ from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer import activity
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.part_share import Share
-from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.reducer import GradientReducer, Phase
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 
 
@@ -70,7 +70,8 @@ class PartWeights:
         for optimizer in self._optimizers():
             source = _sources.get(optimizer._reducer)
             has_passes = _has_unreported_passes(optimizer)
-            if source is not None and has_passes and not source.had_passes:
+            is_synchronized = optimizer._reducer.phase is Phase.SYNCHRONIZED
+            if source is not None and (is_synchronized or has_passes > source.had_passes):
                 source.check.count_training()
             if current is not None:
                 _check_same_division(source.current() if source else None, current)

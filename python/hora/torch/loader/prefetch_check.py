@@ -35,6 +35,10 @@ _AFTER_END = (
     "the script continues after the loop, as with itertools.cycle. Iterate the loader again for "
     "each epoch, and use each batch inside the loop"
 )
+_ASSIGNED = (
+    "the script steps after the loop on gradients that it has assigned. Compute them from "
+    "loader.mean(loss, count, with_grad=True)"
+)
 _TOTAL = (
     "this call is not made for each batch. It omits the whole value of a rank that has no sample "
     "in the latest one. Call it inside the loop for each batch, and add up the results"
@@ -52,6 +56,7 @@ class PrefetchCheck:
     |---|---|
     | Any earlier batch | The script took two before its first use, or uses a second thread |
     | Any earlier batch | It follows the loop, and is a call, or training while a batch is kept |
+    | Any earlier batch | It is a step after a loop that has had no backward pass |
     | Any earlier batch | It is a ``sum`` or ``gather`` that an earlier batch has lacked |
     | Another loader's batch | That loader runs inside this batch, or after the loop |
 
@@ -184,18 +189,21 @@ class PrefetchCheck:
         if not self._may_warn:
             return
         is_ahead = self._is_ahead_of_training or self._is_in_other_thread()
+        cause = _AHEAD if is_ahead else _AFTER_END
         if self.is_complete:  # a step alone ends an accumulation, and a pass alone does not train
             self._has_late_backward |= has_backward
             has_batches = self._has_gradients and (is_ahead or self._keeps_batches)
             needs_weights = any(self._effect(each, needs_sizes) for each in self.divisions)
-            is_doubtful = is_step and self._has_late_backward and has_batches and needs_weights
+            if not (self._has_late_backward or self._is_trained):
+                is_doubtful, cause = is_step and self._has_gradients and needs_weights, _ASSIGNED
+            else:
+                is_doubtful = is_step and self._has_late_backward and has_batches and needs_weights
         elif is_ahead:
             is_doubtful = self._sizes_vary if needs_sizes else self._repeats_vary
         else:  # after a break, the optimizer keeps the weight 0 of a repeated sample
             is_doubtful = self.is_left and has_backward and self._repeats_vary
         if is_doubtful:
-            consequence = "the average of the gradients may have the wrong rank weights"
-            self._warn(consequence, _AHEAD if is_ahead else _AFTER_END)
+            self._warn("the average of the gradients may have the wrong rank weights", cause)
 
     def _is_in_other_thread(self) -> bool:
         return not is_dynamo_compiling() and get_ident() != self._thread

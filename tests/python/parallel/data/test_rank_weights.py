@@ -213,3 +213,50 @@ def test_first_weight_of_the_script_warns_after_rescaled_passes(hvd):
     next(batches)
     with pytest.warns(RuntimeWarning, match="before the step's first backward pass"):
         trainer.optimizer.set_weight(1)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("is_held", [True, False])
+def test_sync_batch_norm_keeps_other_data_of_a_rank_that_repeats_a_sample(hvd, is_held):
+    trainer = Trainer(hvd, [1], nn.Sequential(nn.BatchNorm1d(2)) if is_held else None)
+    norm = nn.Sequential(nn.BatchNorm1d(2).double())
+    converted = hvd.convert_sync_batchnorm(copy.deepcopy(norm))
+    converted = trainer.model if is_held else converted
+    other = torch.randn(hvd.size(), 4, 2).double()
+    for _ in trainer.loader:
+        expected = norm(other.flatten(0, 1)).view_as(other)[hvd.rank()]
+        warns = pytest.warns(RuntimeWarning, match="has got 4 rows, and counts them")
+        with warns if hvd.rank() else nullcontext(), torch.no_grad():
+            torch.testing.assert_close(converted(other[hvd.rank()]), expected)
+
+
+def add_gradients(model, loss):
+    parameters = list(model.parameters())
+    for parameter, gradient in zip(parameters, torch.autograd.grad(loss, parameters), strict=True):
+        parameter.grad = gradient if parameter.grad is None else parameter.grad + gradient
+
+
+@pytest.mark.ranks(2)
+def test_step_after_the_loop_on_assigned_gradients_warns(hvd):
+    trainer = Trainer(hvd, [hvd.size(), hvd.size() + 1])
+    for part in trainer.loader:
+        add_gradients(trainer.model, loss_of(trainer.model, part))
+    with nullcontext() if hvd.rank() else pytest.warns(RuntimeWarning, match="it has assigned"):
+        trainer.optimizer.step()
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("remedy", ["with_grad", "synchronize"])
+def test_remedies_for_accumulating_assigned_gradients_are_exact_and_silent(hvd, remedy):
+    trainer = Trainer(hvd, [hvd.size() + 1, 1 if remedy == "synchronize" else hvd.size()])
+    for index, (whole, part) in enumerate(zip(trainer.batches, trainer.loader, strict=True)):
+        add_gradients(trainer.original, loss_of(trainer.original, whole))
+        loss = loss_of(trainer.model, part)
+        if remedy == "with_grad":
+            loss = trainer.loader.mean(loss, len(part), with_grad=True)
+        add_gradients(trainer.model, loss)
+        if remedy == "synchronize":
+            (trainer.optimizer.step if index else trainer.optimizer.synchronize)()
+    if remedy == "with_grad":
+        trainer.optimizer.step()
+    trainer.assert_same_gradients()
