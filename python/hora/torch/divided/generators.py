@@ -105,13 +105,12 @@ class _NumPy:
             self._state = numpy.random.get_state(legacy=False)
             if normal is not None:
                 self._state |= {"has_gauss": 1, "gauss": normal}
-        self._seed = (int(numpy.random.random_sample() * _SEED_LIMIT) + offset) % _SEED_LIMIT
-        numpy.random.seed(self._seed)
+        numpy.random.seed((int(numpy.random.random_sample() * _SEED_LIMIT) + offset) % _SEED_LIMIT)
+        self._own = self._snapshot()
 
     def restore(self) -> bool:
-        following = numpy.random.random_sample()
-        numpy.random.seed(self._seed)  # also drops the second normal number
-        has_drawn = numpy.random.random_sample() != following
+        if has_drawn := self._snapshot() != self._own:
+            numpy.random.seed(0)  # drops the second normal number
         if self._state is None:
             self._memory[:] = self._shared
         else:
@@ -120,6 +119,9 @@ class _NumPy:
 
     def advance(self) -> None:
         numpy.random.random_sample()
+
+    def _snapshot(self) -> bytes | str:
+        return bytes(self._memory) or repr(numpy.random.get_state(legacy=False))
 
 
 @functools.lru_cache(maxsize=1)  # also keeps the generator alive
