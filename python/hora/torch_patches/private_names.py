@@ -129,6 +129,7 @@ NAMES = {
         "torch._C": """
             _current_autograd_node _current_graph_task_id _get_deterministic_algorithms
             _will_engine_execute_node""",
+        "torch._C._FunctionBase": "_sequence_nr",
         "torch._C._functions.EmbeddingBackward0": """
             _raw_saved_indices _saved_indices _saved_padding_idx _saved_scale_grad_by_freq
             _saved_sparse""",
@@ -138,7 +139,7 @@ NAMES = {
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
         "torch.autograd": "_engine_run_backward _get_sequence_nr",
         "torch.autograd.forward_ad": "_current_level",
-        "torch.autograd.graph.Node": "_input_metadata _sequence_nr",
+        "torch.autograd.graph.Node": "_input_metadata",
         "torch.autograd.Variable": "_execution_engine.queue_callback",
         "torch.cuda": "_sleep",
         "torch.nn.Module()": """

@@ -7,6 +7,7 @@ from functools import partial
 import numpy
 import pytest
 import torch
+from functorch.experimental.control_flow import map as map_rows
 from hora._internal.name_lookup import exists
 from hora.cli.verify.jobs import Task
 from hora.cli.verify.records import Batch
@@ -18,7 +19,6 @@ from hora.cli.verify.worker.random_operators import rule_for
 from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.sketches import checksum, measure, sketch
 from torch import nn
-from torch._higher_order_ops import map as map_rows
 from torch._higher_order_ops import scan
 from torch.nn import functional
 from torch.nn.attention import flex_attention
@@ -153,6 +153,8 @@ def test_every_operator_that_pytorch_tags_as_random_has_a_rule():
     random = []
     for schema in torch._C._jit_get_all_schemas():
         namespace, _, name = schema.name.partition("::")
+        if name.startswith("inductor_"):  # only in compiled graphs, and the worker compiles nothing
+            continue
         packet = getattr(getattr(torch.ops, namespace), name, None)
         operator = getattr(packet, schema.overload_name or "default", None)
         if torch.Tag.nondeterministic_seeded in getattr(operator, "tags", ()):
@@ -224,6 +226,8 @@ HIGHER_ORDER = {
 @pytest.mark.filterwarnings("ignore:flex_attention called without torch.compile")
 @pytest.mark.parametrize("name", HIGHER_ORDER)
 def test_higher_order_operator_has_its_gradients_and_no_noise(name, monkeypatch):
+    if name == "scan" and torch.__version__ < "2.7":
+        pytest.skip("scan has no gradient in this PyTorch")
     base = torch._ops.HigherOrderOperator
     original = base.__call__
     monkeypatch.setattr(base, "__call__", lambda *x, **y: higher_order.call(original, *x, **y))
