@@ -20,7 +20,8 @@ from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer import activity
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.part_share import Share
-from hora.torch.optimizer.reducer.reducer import GradientReducer, Phase
+from hora.torch.optimizer.reducer.phase import Phase
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 
 
