@@ -28,9 +28,10 @@ Column = Sequence[float]  # one number from each rank
 
 _SHAPE_REMEDY = (
     "All ranks must return the same fields, with the same shapes apart from the rows. If the "
-    "function pads to the longest row of its part, pad to the length of the batch instead, or "
-    "return hvd.Samples(rows). squeeze() also removes the rows' dimension of a part with one row, "
-    "so name the dimensions to remove, as in squeeze(-1)"
+    "function pads to the longest row of its part, pad to the length of the batch at that place, "
+    "as with total_length in pad_packed_sequence. If no later layer, such as BatchNorm, reads the "
+    "padding, it may instead return hvd.Samples(rows). squeeze() also removes the rows' dimension "
+    "of a part with one row, so name the dimensions to remove, as in squeeze(-1)"
 )
 
 
