@@ -44,9 +44,9 @@ def _new_files(overlay: Overlay) -> Iterator[str]:
 def keep(overlay: Overlay, digests: dict[str, bytes]) -> None:
     """Moves those results of ``find`` that have not changed to their real paths.
 
-    It omits a new folder in which the training has written, because a script may refuse to reuse
-    its output folder. It replaces no file. If it raises, it has kept none, because a dataset must
-    be complete.
+    It omits a new folder in which the training has written, because a script may fail if its
+    output folder exists. It replaces no file. If it raises, it has kept none, because a dataset
+    must be complete.
     """
     unchanged = {path for path, digest in digests.items() if _digest(overlay, path) == digest}
     outputs = {_first_new_part(path) for path in _new_files(overlay) if path not in unchanged}
