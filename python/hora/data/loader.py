@@ -316,8 +316,9 @@ def _reject_unshardable(dataset: Any, options: dict[str, Any]) -> None:
     if isinstance(dataset, IterableDataset):
         raise UsageError(
             f"DistributedDataLoader: {type(dataset).__name__} is an iterable dataset, which "
-            "neither this loader nor hvd.wrap_loader() can shard by index. Let each rank read its "
-            'own part with a plain DataLoader; see "Streaming data" in the training guide'
+            "neither this loader nor hvd.wrap_loader() can shard by index. Use a plain DataLoader, "
+            "either with hvd.data_parallel or with one part for each rank; see "
+            '"Sharded streams and unequal data" in the manual'
         )
 
 

@@ -100,7 +100,8 @@ class DistributedSampler(Sampler[int]):
         if not hasattr(dataset, "__len__"):
             raise UsageError(
                 f"{type(dataset).__name__} has no length, so ranks cannot share its samples by "
-                'index. Let each rank read its own part; see "Streaming data" in the training guide'
+                "index. Use a plain DataLoader, either with hvd.data_parallel or with one part for "
+                'each rank; see "Sharded streams and unequal data" in the manual'
             )
         if drop_last and not even:
             raise UsageError("drop_last=True makes ranks even; it contradicts even=False")

@@ -33,8 +33,8 @@ def check_loader(loader: Any) -> None:
     if isinstance(loader.dataset, IterableDataset):
         raise UsageError(
             f"wrap_loader: {type(loader.dataset).__name__} is an IterableDataset, which has no "
-            'indices to divide. Let each rank read its own part, as in "Streaming data" of the '
-            "training guide, or use a dataset with __getitem__"
+            "indices to divide. Use hvd.data_parallel instead, use a dataset with __getitem__, or "
+            'let each rank read its own part; see "Sharded streams and unequal data" in the manual'
         )
     for name in ("__iter__", "_get_iterator", "_index_sampler"):
         if getattr(kind, name) is not getattr(DataLoader, name):

@@ -1026,7 +1026,7 @@ def test_loaders_that_cannot_be_divided_are_rejected_with_the_remedy(hvd):
     model = nn.Linear(1, 1)
     for loader, remedy in [
         ([1, 2], "Pass the torch.utils.data.DataLoader itself"),
-        (DataLoader(Stream()), "Streaming data"),
+        (DataLoader(Stream()), "hvd.data_parallel.*Sharded streams"),
         (OwnIteration(SAMPLES), "OwnIteration has its own __iter__.* Pass a plain DataLoader"),
         (hvd.DistributedDataLoader(SAMPLES), "Use it without wrap_loader"),
         (DataLoader(SAMPLES, sampler=shards), "Remove that sampler"),

@@ -102,7 +102,7 @@ def test_loader_rejects_invalid_arguments(hvd):
         def __iter__(self):
             return iter(range(3))
 
-    with pytest.raises(UsageError, match=r"Stream is an iterable.*wrap_loader.*Streaming data"):
+    with pytest.raises(UsageError, match=r"Stream is an iterable.*wrap_loader.*Sharded streams"):
         hvd.DistributedDataLoader(Stream())
     with pytest.raises(UsageError, match=r"batch_sampler is set.*wrap_loader"):
         hvd.DistributedDataLoader(torch.arange(3), batch_sampler=[[0]])

@@ -103,7 +103,7 @@ class _Loading:
         if isinstance(source, Pass):
             part = source.next_part
             return Batch(part.total, True, part.positions, is_repeated=not part.size)
-        # The script may divide the batch itself, with tensor_split as in the training guide.
+        # The script may divide the batch itself with tensor_split, which gives the same parts.
         part = divide([None] * _size_of(keys), self.session.rank, self.session.task.size)
         return Batch(part.total, False, part.positions)
 
