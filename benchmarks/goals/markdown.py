@@ -36,7 +36,8 @@ def speed_text(row: Row, name: str, other: str) -> str:
     if (difference := row.difference(name, other)) and difference.is_tie:
         return TIE
     speed = row.speed(name, other)
-    return f"{speed:.{0 if speed >= 10 else 1 if speed >= 1.2 else 2}f}×"
+    digits = 0 if speed >= 10 else 1 if round(speed, 2) >= 1.2 else 2
+    return f"{speed:.{digits}f}×"
 
 
 def speed_cell(row: Row, name: str, other: str) -> str:
@@ -44,4 +45,4 @@ def speed_cell(row: Row, name: str, other: str) -> str:
     if other not in row.values:
         return "–"
     text = speed_text(row, name, other)
-    return f"**{text}**" if text != TIE and row.speed(name, other) < 1 else text
+    return f"**{text}**" if text != TIE and round(row.speed(name, other), 2) < 1 else text

@@ -31,11 +31,11 @@ ALTERNATIVES = {
     GROUPED: "grouping, which changes the weights",
     ONE_PROCESS: "one process",
     GLOO_BF16: "bf16_compress_hook",
-    "Horovod": "Horovod",
+    "Horovod": "Horovod, on an older PyTorch",
 }
-COLORS = {"Against DDP on Gloo": "#d55e00", "Against the best alternative": "#0072b2"}
+COLORS = {"Against DDP on Gloo": "#d55e00", "Against the best measured alternative": "#0072b2"}
 TICKS = (0.25, 0.5, 0.7, 1, 1.5, 2, 3, 5, 10, 20)
-TIE_OPACITY = 0.35
+UNCERTAIN_OPACITY = 0.35  # of a tie, and of a difference that has no interval
 
 
 @dataclass(frozen=True)
@@ -62,8 +62,12 @@ CASES = (
         AUTO_SHARES,
     ),
     Case("GPT under autocast\n2 hosts, 1 Gbit/s", "autocast", "Equal parts", DIVIDED),
-    Case("ResNet-18\n2 hosts, 1 Gbit/s", "step-time", "ResNet-18, 1 Gbit/s", "hora"),
-    Case("ResNet-18\n2 hosts, 10 Gbit/s", "step-time", "ResNet-18, 10 Gbit/s", "hora"),
+    *(
+        Case(
+            f"ResNet-18, wrap_optimizer\n2 hosts, {link}", "step-time", f"ResNet-18, {link}", "hora"
+        )
+        for link in ("1 Gbit/s", "10 Gbit/s")
+    ),
 )
 
 
@@ -98,7 +102,7 @@ def _restart_sentence(tables: Tables) -> str:
 
 def summary(tables: Tables) -> str:
     """Returns the README's chart and the time of a restart."""
-    description = "The speed of a training step with hora, against DDP and the best alternative"
+    description = "The speed of a step with hora, against DDP and the best measured alternative"
     chart = f"![{description}]({CHART.relative_to(ROOT)})" if measured_cases(tables) else ""
     return "\n\n".join(filter(None, (chart, _restart_sentence(tables))))
 
@@ -116,7 +120,8 @@ def draw_chart(tables: Tables, target: Path) -> None:
         for index, (peer, color) in enumerate(zip(peers, COLORS.values(), strict=False)):
             text = speed_text(row, case.column, peer)
             speed = row.speed(case.column, peer)
-            opacity = TIE_OPACITY if text == TIE else 1
+            is_certain = text != TIE and row.difference(case.column, peer)
+            opacity = 1 if is_certain else UNCERTAIN_OPACITY
             position = line + 0.4 * (index - (len(peers) - 1) / 2)
             axes.barh(position, speed - 1, height=0.38, left=1, color=color, alpha=opacity)
             axes.annotate(

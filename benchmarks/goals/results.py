@@ -66,8 +66,8 @@ class Row:
         return self.differences.get(name, {}).get(other)
 
     def speed(self, name: str, other: str) -> float:
-        """Returns the time of ``other`` divided by that of ``name``, to two decimal places."""
-        return round(self.values[other] / self.values[name], 2)
+        """Returns the time of ``other`` divided by that of ``name``."""
+        return self.values[other] / self.values[name]
 
     @property
     def origin(self) -> str:

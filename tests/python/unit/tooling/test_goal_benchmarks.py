@@ -225,7 +225,7 @@ def test_step_times_follow_the_results(step_seconds, tmp_path, own, difference):
     assert "| … without TLS |  | 500 ms | 50.0 ± 0.0% shorter |" in page
 
 
-@pytest.mark.parametrize(("own", "speed"), [(0.8, "1.2×"), (1.0, "tie"), (1.25, "0.80×")])
+@pytest.mark.parametrize(("own", "speed"), [(0.742, "1.3×"), (1.0, "tie"), (1.25, "0.80×")])
 def test_chart_follows_the_results(tmp_path, own, speed):
     times = {"hora": [own] * 2, "DDP on Gloo": [1.0] * 2, "Horovod": [3 * own] * 2}
     times[results.ONE_PROCESS] = [4 * own] * 2
@@ -236,7 +236,8 @@ def test_chart_follows_the_results(tmp_path, own, speed):
     assert "](docs/overview-results.svg)" in report.render(tables)[report.README]
     overview.draw_chart(tables, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text()
-    assert all(f">{text}<" in chart for text in (speed, "3.0× (Horovod)", "2 hosts, 10 Gbit/s"))
+    texts = speed, "3.0× (Horovod, on an older PyTorch)", "2 hosts, 10 Gbit/s"
+    assert all(f">{text}<" in chart for text in texts)
     assert "one process" not in chart
 
 
