@@ -113,7 +113,7 @@ def draw_chart(tables: Tables, target: Path) -> None:
     from matplotlib.patches import Patch
 
     cases = measured_cases(tables)
-    figure = Figure(figsize=(6.4, 0.9 + 0.48 * len(cases)), layout="constrained")
+    figure = Figure(figsize=(6.4, 1.2 + 0.48 * len(cases)), layout="constrained")
     axes = figure.subplots()
     for line, (case, row) in enumerate(cases.items()):
         peers = _peers_of(row)
@@ -145,5 +145,5 @@ def draw_chart(tables: Tables, target: Path) -> None:
     axes.tick_params(axis="y", length=0)
     axes.spines["left"].set_visible(False)
     legend = [Patch(color=color, label=label) for label, color in COLORS.items()]
-    axes.legend(handles=legend, loc="lower right", frameon=False)
+    figure.legend(handles=legend, loc="outside upper center", ncols=2, frameon=False)
     plot.save(figure, target)
