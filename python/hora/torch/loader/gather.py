@@ -86,9 +86,9 @@ def _flatten(name: str, value: Any) -> list[tuple[str, Any]]:
         return [(name, value)]
     if not isinstance(value, (Mapping, *_OBJECTS)):
         raise UsageError(
-            f"gather: {name} is a {type(value).__name__}. Pass a tensor, an array or a list with "
-            "the results for this rank's samples, or a dict or namedtuple of those. For a single "
-            "number, use loader.sum or loader.mean"
+            f"gather: {name} has the type {type(value).__name__}. Pass a tensor, an array or a "
+            "list with the results for this rank's samples, or a dict or namedtuple of those. For "
+            "a single number, use loader.sum or loader.mean"
         )
     inner = dict(_named_fields(name, value)) if _has_fields(value) else {}
     # The order of a dict may differ between the ranks.

@@ -31,6 +31,10 @@ _AHEAD = (
     "window of batches do. Ignore this warning if it only skips them. Otherwise use each batch "
     "before you take the next"
 )
+_AHEAD_OR_ASSIGNED = (
+    f"{_AHEAD}. If the script instead adds each batch's gradients to parameter.grad itself, call "
+    "optimizer.synchronize() after each batch"
+)
 _AFTER_END = (
     "the script continues after the loop, as with itertools.cycle. Iterate the loader again for "
     "each epoch, and use each batch inside the loop"
@@ -200,6 +204,7 @@ class PrefetchCheck:
                 is_doubtful = is_step and self._has_late_backward and has_batches and needs_weights
         elif is_ahead:
             is_doubtful = self._sizes_vary if needs_sizes else self._repeats_vary
+            cause = _AHEAD if has_backward else _AHEAD_OR_ASSIGNED
         else:  # after a break, the optimizer keeps the weight 0 of a repeated sample
             is_doubtful = self.is_left and has_backward and self._repeats_vary
         if is_doubtful:

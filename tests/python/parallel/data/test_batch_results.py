@@ -141,7 +141,7 @@ def test_invalid_values_are_rejected_with_the_remedy(hvd):
             loader.mean(1.0, count)
     with pytest.raises(hvd.UsageError, match="exceeds 64 bits"):
         loader.sum(2**64)
-    with pytest.raises(hvd.UsageError, match=r"rows\['loss'\] is a float.* loader\.mean"):
+    with pytest.raises(hvd.UsageError, match=r"rows\['loss'\] has the type float.* loader\.mean"):
         loader.gather({"labels": part, "loss": 0.5})
 
 

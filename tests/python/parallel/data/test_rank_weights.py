@@ -246,6 +246,16 @@ def test_step_after_the_loop_on_assigned_gradients_warns(hvd):
 
 
 @pytest.mark.ranks(2)
+def test_step_inside_the_loop_on_a_sum_of_assigned_gradients_names_synchronize(hvd):
+    trainer = Trainer(hvd, [hvd.size(), hvd.size() + 1])
+    batches = iter(trainer.loader)
+    for _ in range(2):
+        add_gradients(trainer.model, loss_of(trainer.model, next(batches)))
+    with nullcontext() if hvd.rank() else pytest.warns(RuntimeWarning, match="synchronize"):
+        trainer.optimizer.step()
+
+
+@pytest.mark.ranks(2)
 @pytest.mark.parametrize("remedy", ["with_grad", "synchronize"])
 def test_remedies_for_accumulating_assigned_gradients_are_exact_and_silent(hvd, remedy):
     trainer = Trainer(hvd, [hvd.size() + 1, 1 if remedy == "synchronize" else hvd.size()])
