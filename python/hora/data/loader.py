@@ -16,6 +16,7 @@ from hora.data.balanced_batches import BalancedBatches
 from hora.data.epoch_check import EpochCheck, count_global_collectives
 from hora.data.repeat_check import RepeatCheck, progress
 from hora.data.sampler import DistributedSampler
+from hora.diagnosis.advice import STREAM_REMEDY
 from hora.errors import UsageError
 
 T_co = TypeVar("T_co", covariant=True)
@@ -316,9 +317,7 @@ def _reject_unshardable(dataset: Any, options: dict[str, Any]) -> None:
     if isinstance(dataset, IterableDataset):
         raise UsageError(
             f"DistributedDataLoader: {type(dataset).__name__} is an iterable dataset, which "
-            "neither this loader nor hvd.wrap_loader() can shard by index. Use a plain DataLoader, "
-            "either with hvd.data_parallel or with one part for each rank; see "
-            '"Sharded streams and unequal data" in the manual'
+            f"neither this loader nor hvd.wrap_loader() can shard by index. {STREAM_REMEDY}"
         )
 
 

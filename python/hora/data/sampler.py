@@ -13,6 +13,7 @@ from hora import runtime
 from hora._internal.script_warnings import warn
 from hora.data.dataset_check import DatasetCheck
 from hora.data.weighted_sampling import WeightedDraw, per_sample_tensor, stratified_order
+from hora.diagnosis.advice import STREAM_REMEDY
 from hora.errors import UsageError
 
 
@@ -100,8 +101,7 @@ class DistributedSampler(Sampler[int]):
         if not hasattr(dataset, "__len__"):
             raise UsageError(
                 f"{type(dataset).__name__} has no length, so ranks cannot share its samples by "
-                "index. Use a plain DataLoader, either with hvd.data_parallel or with one part for "
-                'each rank; see "Sharded streams and unequal data" in the manual'
+                f"index. {STREAM_REMEDY}"
             )
         if drop_last and not even:
             raise UsageError("drop_last=True makes ranks even; it contradicts even=False")

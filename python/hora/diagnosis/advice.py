@@ -47,6 +47,10 @@ BACKWARD_PASS_REMEDY = (
 DATA_PARALLEL_REMEDY = (
     "Alternatively, replace wrap_loader with hvd.data_parallel, which has no such limit"
 )
+STREAM_REMEDY = (
+    "Use a plain DataLoader, either with hvd.data_parallel or with one part for each rank; see "
+    '"Sharded streams and unequal data" in the manual'
+)
 LOADER_PASS_REMEDY = (
     "All ranks must call wrap_loader in the same order, start each pass, even for "
     "next(iter(loader)), and make the same steps in it. To read on one rank alone, use the loader "
