@@ -225,7 +225,9 @@ def test_step_times_follow_the_results(step_seconds, tmp_path, own, difference):
     assert "| … without TLS |  | 500 ms | 50.0 ± 0.0% shorter |" in page
 
 
-@pytest.mark.parametrize(("own", "speed"), [(0.742, "1.3×"), (1.0, "tie"), (1.25, "0.80×")])
+@pytest.mark.parametrize(
+    ("own", "speed"), [(0.8, "1.2×"), (0.742, "1.3×"), (1.0, "tie"), (1.25, "0.80×")]
+)
 def test_chart_follows_the_results(tmp_path, own, speed):
     times = {"hora": [own] * 2, "DDP on Gloo": [1.0] * 2, "Horovod": [3 * own] * 2}
     times[results.ONE_PROCESS] = [4 * own] * 2
