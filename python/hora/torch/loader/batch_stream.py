@@ -19,15 +19,15 @@ from hora._internal.script_warnings import warn
 from hora.data.dataset_digest import warn_about_datasets
 from hora.errors import HoraError
 from hora.process_sets import ProcessSet
-from hora.torch.loader.draw_check import DrawCheck
-from hora.torch.loader.generators import (
+from hora.torch.generators import (
     GLOBAL_GENERATORS,
     States,
     get_states,
-    own_generators,
     preserving_states,
     set_states,
 )
+from hora.torch.loader.draw_check import DrawCheck
+from hora.torch.loader.generators import own_generators
 from hora.torch.loader.messages import Exchange, pack, serialize
 
 BATCHES_PER_MESSAGE = 16

@@ -13,7 +13,7 @@ import torch
 
 from hora._internal.script_warnings import warn
 from hora.process_sets import ProcessSet
-from hora.torch.loader.generators import GLOBAL_GENERATORS, current_gpu_generator, get_states
+from hora.torch.generators import GLOBAL_GENERATORS, current_gpu_generator, get_states
 from hora.torch.loader.messages import Exchange, serialize
 
 # A single draw, such as the seed of another loader, is not part of training.

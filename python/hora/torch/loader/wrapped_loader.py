@@ -18,11 +18,12 @@ from hora.core.ops import SequenceCounter, reset_count
 from hora.data.dataset_digest import dataset_digest
 from hora.errors import HoraError, UsageError
 from hora.process_sets import ProcessSet
+from hora.torch.generators import get_states, set_states
 from hora.torch.loader.arguments import check_loader, checked_optimizers
 from hora.torch.loader.batch_stream import BatchStream, Position
 from hora.torch.loader.draw_check import DrawCheck
 from hora.torch.loader.gather import gather
-from hora.torch.loader.generators import get_states, own_generators, set_states
+from hora.torch.loader.generators import own_generators
 from hora.torch.loader.gradients import BatchGradient
 from hora.torch.loader.part_weights import PartWeights, check_weighted
 from hora.torch.loader.passes import PartSampler, Pass

@@ -14,7 +14,7 @@ import numpy
 import torch
 
 from hora.cli.verify.records import Draw
-from hora.torch.loader.generators import GLOBAL_GENERATORS, preserving_states
+from hora.torch.generators import GLOBAL_GENERATORS, generator_of, preserving_states, seed_generator
 
 _KINDS = random.Random, numpy.random.RandomState, numpy.random.Generator
 
@@ -45,10 +45,7 @@ class Generators:
         numpy.random.seed(seed)
         torch.default_generator.manual_seed(seed)
         for generator in self._created:
-            if isinstance(generator, numpy.random.Generator):
-                generator.bit_generator.state = type(generator.bit_generator)(seed).state
-            else:
-                generator.seed(seed)
+            seed_generator(generator, seed)
 
     def mark(self) -> set[Draw]:
         """Returns the generators of ``random`` and NumPy that have advanced since the last call."""
@@ -60,9 +57,9 @@ class Generators:
         return self._current_states(), GLOBAL_GENERATORS["torch"].get_state()
 
     def _current_states(self) -> set[Draw]:
-        states: list[tuple[str, Any]] = [
-            ("random", random.getstate()),
-            ("numpy.random", numpy.random.get_state()),
+        states = [
+            ("random", GLOBAL_GENERATORS["random"].get_state()),
+            ("numpy.random", GLOBAL_GENERATORS["numpy"].get_state()),
         ]
         states += map(_state_of, self._created)
         return {Draw(name, crc32(pickle.dumps(state))) for name, state in states}
@@ -76,8 +73,7 @@ class Generators:
 
 
 def _state_of(generator: Any) -> tuple[str, Any]:
-    if isinstance(generator, random.Random):
-        return "random", generator.getstate()
-    if isinstance(generator, numpy.random.RandomState):
-        return "numpy.random", generator.get_state()
-    return "numpy.random", generator.bit_generator.state
+    accessors = generator_of(generator)
+    assert accessors is not None
+    name = "random" if isinstance(generator, random.Random) else "numpy.random"
+    return name, accessors.get_state()

@@ -16,7 +16,7 @@ from torch.nn.modules.lazy import LazyModuleMixin
 from hora.cli.verify.worker.replay import Replay
 from hora.cli.verify.worker.session import Session
 from hora.torch.divided.leaves import has_leaves
-from hora.torch.loader.generators import (
+from hora.torch.generators import (
     GLOBAL_GENERATORS,
     current_gpu_generator,
     generator_of,

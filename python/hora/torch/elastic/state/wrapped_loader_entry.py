@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from hora.torch.elastic.state.entries import Entry, Extra, PerRankEntry
-from hora.torch.loader.generators import GLOBAL_GENERATORS
+from hora.torch.generators import GLOBAL_GENERATORS
 from hora.torch.loader.wrapped_loader import WrappedLoader
 
 
