@@ -1,18 +1,19 @@
-"""The arguments of one divided call: their rows, their padding, and this rank's pieces of them."""
+"""The arguments of one divided call: their rows, and this rank's pieces of them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy
 import torch
 
 from hora.errors import UsageError
 from hora.torch.divided.division import Division, Piece
-from hora.torch.divided.leaves import ARRAYS, Samples, describe, has_leaves
-from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of, position_dim_of
-from hora.torch.parts.containers import Path, Step, flatten, path_text, replace
+from hora.torch.divided.leaves import Leaf, Samples, describe, has_leaves
+from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of
+from hora.torch.divided.padding import NO_PADDING, Padding, find_padding
+from hora.torch.parts.containers import Path, Step, flatten, replace
 
 _ROWS_REMEDY = (
     "Give the dimension of the rows with in_dims, and None for an argument without rows, as in "
@@ -20,30 +21,12 @@ _ROWS_REMEDY = (
 )
 
 
-class Leaf(NamedTuple):
-    """A value in the arguments. The first step of its path is the parameter."""
-
-    path: Path
-    value: Any
-    dim: int | None  # of its rows
-
-    @property
-    def name(self) -> str:
-        """The expression by which messages refer to the value."""
-        return path_text(str(self.path[0].key), self.path[1:])
-
-    @property
-    def rows(self) -> int:
-        """The number of rows of a value that has some."""
-        return len(self.value) if isinstance(self.value, Samples) else self.value.shape[self.dim]
-
-
 class Arguments:
     """The whole arguments of one call.
 
     Attributes:
         leaves: Their values, in an order that is equal on all ranks.
-        width: The number of positions of the padded arguments, once ``lengths`` has found it.
+        padding: The masks and the padded arguments, once ``read_masks`` has found them.
     """
 
     def __init__(
@@ -65,8 +48,7 @@ class Arguments:
             for step, root in roots
             for path, value in flatten(root, has_leaves, (step,))
         ]
-        self.width = 0
-        self._position_dims: dict[Path, int] = {}  # of the padded arguments
+        self.padding = NO_PADDING
 
     def describe(self) -> dict[str, str]:
         """Returns the types and shapes, which must be equal on all ranks."""
@@ -96,51 +78,12 @@ class Arguments:
         tensors = (each.value for each in self.leaves if isinstance(each.value, torch.Tensor))
         return next((each.device for each in tensors if each.is_cuda), torch.device("cpu"))
 
-    def lengths(self, total: int) -> list[int] | None:
-        """Returns each row's length up to its last real position, or None without a mask."""
-        option = self._options.mask
-        if option is None:
-            return None
-        if isinstance(option, str):
-            if (leaf := self._mask_leaf(option)) is None:
-                return None
-            name, mask = leaf.name, torch.as_tensor(leaf.value).movedim(leaf.dim or 0, 0)
-            if mask.ndim == 2:
-                self._position_dims[leaf.path] = 1 - (leaf.dim or 0)
-        else:
-            name, mask = "the result of mask", torch.as_tensor(option(*self._args, **self._kwargs))
-        is_lengths = mask.ndim == 1 and not (mask.is_floating_point() or mask.dtype is torch.bool)
-        if not (mask.ndim == 2 or is_lengths) or len(mask) != total:
-            raise UsageError(
-                f"data_parallel: {name} is {describe(mask)}. For {total} rows, a mask has the "
-                f"shape [{total}, positions] and is nonzero for real positions, or has {total} "
-                "lengths"
-            )
-        self._find_padded(None if is_lengths else mask.shape[1], name)
-        if not self.width:
-            return None
-        if not is_lengths:
-            mask = (mask.ne(0) * torch.arange(1, self.width + 1, device=mask.device)).amax(1)
-        lengths: list[int] = mask.tolist()
-        if min(lengths) < 0 or max(lengths) > self.width:
-            raise UsageError(
-                f"data_parallel: {name} has lengths from {min(lengths)} to {max(lengths)}, but the "
-                f"padded arguments have {self.width} positions. Count the lengths in these "
-                "positions"
-            )
-        return lengths
-
-    def not_trimmed(self) -> list[str]:
-        """Returns the names of the arrays that have the padded width, and keep it in the pieces."""
-        return [
-            each.name
-            for each in self.leaves
-            if self.width
-            and each.dim is not None
-            and each.path not in self._position_dims
-            and isinstance(each.value, ARRAYS)
-            and self.width in (*each.value.shape[: each.dim], *each.value.shape[each.dim + 1 :])
-        ]
+    def read_masks(self, total: int) -> Padding:
+        """Sets and returns ``padding``, given the number of rows. It waits for a mask's GPU."""
+        if total and self._options.mask is not None:
+            given = self._args, self._kwargs
+            self.padding = find_padding(self._options, self._signature, self.leaves, given, total)
+        return self.padding
 
     def pieces(
         self, division: Division, own: dict[Path, Any]
@@ -163,59 +106,15 @@ class Arguments:
         own = slice(piece.first, piece.first + piece.size)
         if isinstance(leaf.value, Samples):
             return Samples(rows[own])
-        position_dim = self._position_dims.get(leaf.path)
-        if piece.size == rows.shape[leaf.dim] and (
-            position_dim is None or piece.width == self.width
-        ):
+        kept = self.padding.kept_positions(leaf.path, piece.widths)
+        if piece.size == rows.shape[leaf.dim] and not kept:
             return rows
         index = [slice(None)] * rows.ndim
         index[leaf.dim] = own
-        if position_dim is not None:
-            index[position_dim] = slice(piece.width)
+        for dim, width in kept.items():
+            index[dim] = slice(width)
         view = rows[tuple(index)]
         return view.clone() if isinstance(view, torch.Tensor) else view.copy()
-
-    def _mask_leaf(self, name: str) -> Leaf | None:
-        """Returns None if the call omits the mask."""
-        found = [each for each in self.leaves if each.path[-1].key == name]
-        if not found and name not in self._signature.names:
-            names = ", ".join(each.name for each in self.leaves)
-            raise UsageError(
-                f"data_parallel: mask={name!r} is neither a parameter nor a key in the arguments, "
-                f"which are: {names}. Pass one of these names, or a function of the arguments"
-            )
-        if len(found) > 1:
-            raise UsageError(
-                f"data_parallel: mask={name!r} names both {found[0].name} and {found[1].name}. "
-                "Divide the call for each of them, or pass a function that returns one mask"
-            )
-        if found and found[0].dim is None and found[0].value is not None:
-            raise UsageError(
-                f"data_parallel: the mask {found[0].name} is {describe(found[0].value)}, and is "
-                "not divided. Pass a tensor with one row per sample, or a function as mask"
-            )
-        return found[0] if found and found[0].dim is not None else None
-
-    def _find_padded(self, width: int | None, source: str) -> None:
-        for leaf in self.leaves:
-            if leaf.value is None:
-                continue
-            dim = position_dim_of(self._options.padded, leaf.path, leaf.dim or 0)
-            if dim is None:
-                continue
-            shape = leaf.value.shape if isinstance(leaf.value, ARRAYS) else ()
-            is_valid = leaf.dim is not None and -len(shape) <= dim < len(shape)
-            if is_valid and width is None:
-                width, source = shape[dim], leaf.name
-            if not is_valid or dim % len(shape) == leaf.dim or shape[dim] != width:
-                raise UsageError(
-                    f"data_parallel: padded names {leaf.name}, which is {describe(leaf.value)}, "
-                    f"but must have rows, and in dimension {dim} the {width} positions of "
-                    f"{source}. Remove it from padded, or give its dimension, as in "
-                    f"padded={{{leaf.path[-1].key!r}: 2}}"
-                )
-            self._position_dims[leaf.path] = dim
-        self.width = width or 0
 
 
 def _leaf(path: Path, value: Any, dim: int | None) -> Leaf:

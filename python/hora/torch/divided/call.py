@@ -137,8 +137,8 @@ class Call:
         columns = [[each[index][1] for each in pieces] for index in range(len(self._paths))]
         columns = list(map(self._with_totals, columns))
         batch = self.next_collective(_END, is_last=True)
-        options, width = self._function.options, self._arguments.width
-        context = Context(options, self._division, width, batch, self._totals)
+        options, padding = self._function.options, self._arguments.padding
+        context = Context(options, self._division, padding, batch, self._totals)
         results = [result_of(context, *each) for each in zip(self._paths, columns, strict=True)]
         self._inside.close()
         if self._ranks > 1:
@@ -257,16 +257,14 @@ class Call:
         if device.type == "cpu" and (chosen := _core.chosen_device()) is not None:
             device = torch.device("cuda", chosen)
         shares = self._shares(device)
-        lengths = arguments.lengths(total) if total else None
-        if lengths is None:
+        masks = arguments.read_masks(total).masks
+        if not masks:
             division = divide_by_count(total, self._rank, self._ranks, shares)
         else:
             pieces = options.pieces or (1 if device.type == "cuda" else None)
             shares = shares or [1.0] * self._ranks
             may_split = options.may_have_pieces
-            division = divide_by_length(
-                lengths, arguments.width, self._rank, shares, pieces, may_split=may_split
-            )
+            division = divide_by_length(masks, self._rank, shares, pieces, may_split=may_split)
         if self._speeds is not None:
             self._speeds.add_load(division.load)
         return division

@@ -10,6 +10,7 @@ import numpy
 import torch
 
 from hora import _core
+from hora.torch.divided.padding import Mask
 from hora.torch.parts.part import Part, equal_sizes, part_of
 
 
@@ -18,7 +19,7 @@ class Piece(NamedTuple):
 
     first: int  # the index among the rank's rows
     size: int
-    width: int | None = None  # the number of positions that remain of the padded arguments
+    widths: tuple[int, ...] = ()  # for each mask, the positions that remain of its arguments
 
 
 class Division(NamedTuple):
@@ -35,9 +36,9 @@ class Division(NamedTuple):
     @property
     def load(self) -> float:
         """The cost of this rank's pieces."""
-        if self.pieces[0].width is None:
+        if not self.pieces[0].widths:
             return len(self.part.keys)
-        return sum(_core.piece_cost(each.size, each.width or 0) for each in self.pieces)
+        return sum(_core.piece_cost(each.size, each.widths[0]) for each in self.pieces)
 
     def select(self, whole: Any, dim: int) -> Any:
         """Returns a copy of this rank's rows of a tensor, an array or a list."""
@@ -74,8 +75,7 @@ def divide_by_count(total: int, rank: int, ranks: int, shares: Sequence[float] |
 
 
 def divide_by_length(
-    lengths: list[int],
-    width: int,
+    masks: Sequence[Mask],
     rank: int,
     shares: Sequence[float],
     pieces: int | None,
@@ -86,6 +86,8 @@ def divide_by_length(
 
     With ``may_split``, the only rank of a job gets two pieces if it has padding to remove.
     """
+    (mask,) = masks
+    lengths, width = mask.lengths, mask.width
     order, runs = _core.divide_by_cost(lengths, shares, pieces)
     ends = list(itertools.accumulate(size for _, size in runs))
     sorted_lengths = [lengths[each] for each in order]
@@ -99,9 +101,9 @@ def divide_by_length(
     own = []
     for (owner, size), piece_width in zip(runs, widths, strict=True):
         if owner == rank:
-            own.append(Piece(sizes[rank], size, piece_width))
+            own.append(Piece(sizes[rank], size, (piece_width,)))
         sizes[owner] += size
-    own = own or [Piece(0, 1, widths[0])]
+    own = own or [Piece(0, 1, (widths[0],))]
     if order == list(range(len(order))):
         return Division(part_of(range(len(order)), sizes, rank), sizes, own)
     part = part_of(order, sizes, rank)

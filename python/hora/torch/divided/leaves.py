@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy
 import torch
 
-from hora.torch.parts.containers import is_container, is_namedtuple
+from hora.torch.parts.containers import Path, is_container, is_namedtuple, path_text
 
 T = TypeVar("T")
 
@@ -26,6 +26,24 @@ class Samples(list[T]):
     The function gets a ``Samples`` with its part. It may also return one, with one item for each of
     its rows. The tensors inside those items keep their gradient.
     """
+
+
+class Leaf(NamedTuple):
+    """A value in the arguments. The first step of its path is the parameter."""
+
+    path: Path
+    value: Any
+    dim: int | None  # of its rows
+
+    @property
+    def name(self) -> str:
+        """The expression by which messages refer to the value."""
+        return path_text(str(self.path[0].key), self.path[1:])
+
+    @property
+    def rows(self) -> int:
+        """The number of rows of a value that has some."""
+        return len(self.value) if isinstance(self.value, Samples) else self.value.shape[self.dim]
 
 
 def has_leaves(value: Any) -> bool:

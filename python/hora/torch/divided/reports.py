@@ -97,7 +97,7 @@ def describe_part(arguments: Arguments, part: Part, rank: int) -> str:
             "BatchNorm1d cannot train on one row, unless the script calls "
             "hvd.convert_sync_batchnorm(model). "
         )
-    if names := ", ".join(arguments.not_trimmed()):
+    if names := ", ".join(arguments.padding.not_trimmed(arguments.leaves)):
         note += (
             f"It has not removed the padding of {names}. Add each argument with one value per "
             "position to padded. "

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import numpy
 import torch
-from torch.nn import functional
 
 from hora.errors import UsageError
 from hora.torch.divided.crossings import row_selector
@@ -17,7 +16,8 @@ from hora.torch.divided.division import Division
 from hora.torch.divided.equal_values import late_checks
 from hora.torch.divided.fingerprints import fingerprints_of, text_digest
 from hora.torch.divided.leaves import ARRAYS, Samples, describe
-from hora.torch.divided.options import Options, dim_of, position_dim_of
+from hora.torch.divided.options import Options, dim_of
+from hora.torch.divided.padding import Padding
 from hora.torch.divided.unjoined import DECORATOR_REMEDY, Unconfirmed, Unjoined
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import Path, path_text
@@ -33,7 +33,7 @@ class Context(NamedTuple):
 
     options: Options
     division: Division
-    width: int  # of the padded arguments
+    padding: Padding
     batch: BatchResults
     # The results of batch_mean and batch_sum, each with its version_of at that time.
     totals: Sequence[tuple[Any, int | None]]
@@ -196,11 +196,9 @@ class _Rows(Result):
         self._context, self._dim = context, dim
         self._name = path_text("result", path)
         self._key = path[-1].key if path else None
-        position_dim = position_dim_of(context.options.padded_results, path, dim)
-        if position_dim is not None and context.width:
-            widths = [each.width or 0 for each in context.division.pieces]
-            pad = partial(self._padded, position_dim)
-            values = list(map(pad, values, widths))
+        if context.padding.masks:
+            pairs = zip(values, context.division.pieces, strict=True)
+            values = [context.padding.pad_result(path, dim, x, piece.widths) for x, piece in pairs]
         shapes = {(*each.shape[:dim], *each.shape[dim + 1 :]) for each in values}
         self._row_shape = min(shapes)
         self._has_equal_pieces = len(shapes) == 1
@@ -221,7 +219,7 @@ class _Rows(Result):
         return super().digest if self._has_equal_pieces else _UNEQUAL_PIECES
 
     def has_error(self, digests: Sequence[float]) -> bool:
-        return not self._context.width and not self._are_alike(digests)
+        return not self._context.padding.masks and not self._are_alike(digests)
 
     def joined(self, received: Received) -> Any:
         if not self._are_alike(received.digests):
@@ -245,19 +243,6 @@ class _Rows(Result):
 
     def _are_alike(self, digests: Sequence[float]) -> bool:
         return len(set(digests)) == 1 and digests[0] != _UNEQUAL_PIECES
-
-    def _padded(self, dim: int, value: Any, width: int) -> Any:
-        if not -value.ndim <= dim < value.ndim or value.shape[dim] != width:
-            raise UsageError(
-                f"data_parallel: padded_results names {self._name}, which is {describe(value)} for "
-                f"arguments with {width} positions, so its dimension {dim} does not have one value "
-                "per position. Remove it from padded_results, or give its dimension in a dict"
-            )
-        amounts = [(0, 0)] * value.ndim
-        amounts[dim] = 0, self._context.width - width
-        if isinstance(value, numpy.ndarray):
-            return numpy.pad(value, amounts)
-        return functional.pad(value, [each for pair in reversed(amounts) for each in pair])
 
 
 class _ArrayRows(_Rows):

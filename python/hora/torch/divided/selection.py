@@ -7,10 +7,9 @@ from typing import Any
 
 import torch
 
-from hora.torch.divided.arguments import Leaf
 from hora.torch.divided.crossings import Entry, Owner
 from hora.torch.divided.division import Division
-from hora.torch.divided.leaves import Samples
+from hora.torch.divided.leaves import Leaf, Samples
 from hora.torch.divided.ties import Ties
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import Path, flatten, replace

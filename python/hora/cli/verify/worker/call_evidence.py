@@ -17,10 +17,10 @@ from hora.cli.verify.records import CallDifference, TermGradient
 from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.sketches import sketch
 from hora.cli.verify.worker.trials import Term, Trial, Trials
-from hora.torch.divided.arguments import Arguments, Leaf
+from hora.torch.divided.arguments import Arguments
 from hora.torch.divided.division import Division, Piece
-from hora.torch.divided.leaves import ARRAYS, Samples
-from hora.torch.divided.options import Options, dim_of, position_dim_of
+from hora.torch.divided.leaves import ARRAYS, Leaf, Samples
+from hora.torch.divided.options import Options, dim_of
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.parts.containers import Path, flatten, path_text
 
@@ -49,7 +49,7 @@ class Experiments:
         self._trials, self._whole = trials, whole
         self._options, self._arguments, self._division = options, arguments, division
         self._total = division.part.total
-        self._real = _real_positions(options, arguments, self._total)
+        self._padding = arguments.padding
 
     def record(
         self, session: Session, function: str, results: dict[Any, Any], *, has_other_draws: bool
@@ -89,9 +89,9 @@ class Experiments:
         found.whole_terms = list(map(_gradient_of, self._whole.terms))
         for piece in division.pieces if division.part.size else ():
             rows = piece_rows(division, piece)
-            trial = self._run(rows, piece.width)
+            trial = self._run(rows, piece.widths)
             found.piece_terms.append(list(map(_gradient_of, trial.terms)) if trial else [])
-            if trial and piece.width and (padded := self._run(rows, self._arguments.width)):
+            if trial and piece.widths and (padded := self._run(rows, self._padding.widths)):
                 found.depends_on_padding |= self._depends_on_padding(found, padded, trial, rows)
         if not found.depends_on_padding and (base := self._distance_of_halves({})) > _ROUNDING:
             limit = min(base, 1) * _MIN_SHARE
@@ -103,15 +103,15 @@ class Experiments:
 
     # --- the runs --------------------------------------------------------------------------------
 
-    def _run(self, rows: Sequence[int], width: int | None) -> Trial | None:
+    def _run(self, rows: Sequence[int], widths: tuple[int, ...]) -> Trial | None:
         """Runs the function on these rows of each argument."""
-        return self._run_with(self._arguments.leaves, rows, width, self._total)
+        return self._run_with(self._arguments.leaves, rows, widths, self._total)
 
     def _run_with(
-        self, leaves: Sequence[Leaf], rows: Sequence[int], width: int | None, total: int
+        self, leaves: Sequence[Leaf], rows: Sequence[int], widths: tuple[int, ...], total: int
     ) -> Trial | None:
         part = self._division.part._replace(keys=list(rows))
-        division = self._division._replace(part=part, pieces=[Piece(0, len(rows), width)])
+        division = self._division._replace(part=part, pieces=[Piece(0, len(rows), widths)])
         own = {x.path: division.select(x.value, x.dim) for x in leaves if x.dim is not None}
         arguments = self._arguments
         before, arguments.leaves = arguments.leaves, list(leaves)
@@ -139,8 +139,8 @@ class Experiments:
         if others or total < 2:
             return math.inf
         parts = range(total // 2), range(total // 2, total)
-        width = self._arguments.width or None
-        first, second = (self._run_with(leaves, rows, width, total) for rows in parts)
+        widths = self._padding.widths
+        first, second = (self._run_with(leaves, rows, widths, total) for rows in parts)
         whole = self._whole
         if not (first and second and len(first.terms) == len(second.terms) == len(whole.terms)):
             return math.inf
@@ -178,29 +178,33 @@ class Experiments:
         if isinstance(expected, Samples) and isinstance(actual, Samples):
             pairs = zip(flatten(expected), flatten(actual), strict=False)
             return max((_distance(x, y) for (_, x), (_, y) in pairs), default=0.0)
-        if isinstance(expected, ARRAYS) and (dims := self._padded_dims(path, actual)):
-            assert self._real is not None
-            real = self._real[list(rows), : actual.shape[dims[1]]]
+        if isinstance(expected, ARRAYS) and (positions := self._real_positions(path, expected)):
+            dims, real = positions
+            if not isinstance(actual, ARRAYS) or actual.ndim != expected.ndim:
+                return _distance(expected, actual)
+            real = real[list(rows), : actual.shape[dims[1]]]
             both = [torch.as_tensor(x).movedim(dims, (0, 1)) for x in (expected, actual)]
             if all(len(x) == len(real) and x.shape[1] >= real.shape[1] for x in both):
                 expected, actual = (x[:, : real.shape[1]][real.to(x.device)] for x in both)
         return _distance(expected, actual)
 
-    def _padded_dims(self, path: Path, value: Any) -> tuple[int, int] | None:
-        """Returns the dimensions of the rows and the positions, if ``padded_results`` has them."""
-        if self._real is None or not isinstance(value, ARRAYS) or value.ndim < 2:
+    def _real_positions(
+        self, path: Path, value: Any
+    ) -> tuple[tuple[int, int], torch.Tensor] | None:
+        """Returns the dimensions of a padded result's rows and positions, and the real ones."""
+        if not isinstance(value, ARRAYS) or value.ndim < 2:
             return None
         if (dim := dim_of("out_dims", self._options.out_dims, path)) is None:
             return None
-        position_dim = position_dim_of(self._options.padded_results, path, dim % value.ndim)
-        return None if position_dim is None else (dim, position_dim)
+        found = self._padding.real_positions_of_result(path, dim % value.ndim, value.shape)
+        return next((((dim, position_dim), real) for position_dim, real in found.items()), None)
 
     def _watch_padding(self, session: Session, function: str, path: Path, value: Any) -> None:
         """Records a result if a gradient reaches its padded positions."""
-        if (dims := self._padded_dims(path, value)) and getattr(value, "requires_grad", False):
-            assert self._real is not None
+        positions = self._real_positions(path, value)
+        if positions and getattr(value, "requires_grad", False):
             name = f"{path_text('result', path)} of {function}"
-            value.register_hook(partial(_check_gradient, session, name, dims, self._real))
+            value.register_hook(partial(_check_gradient, session, name, *positions))
 
 
 def _check_gradient(
@@ -208,17 +212,6 @@ def _check_gradient(
 ) -> None:
     if gradient is not None and gradient.movedim(dims, (0, 1))[~real.to(gradient.device)].any():
         session.step.used_padding.add(name)
-
-
-def _real_positions(options: Options, arguments: Arguments, total: int) -> torch.Tensor | None:
-    """Returns a matrix that is true for the positions that are no padding."""
-    if not options.padded_results or (lengths := arguments.lengths(total)) is None:
-        return None
-    for leaf in arguments.leaves:
-        if leaf.path[-1].key == options.mask and leaf.value.ndim == 2:
-            return torch.as_tensor(leaf.value).movedim(leaf.dim or 0, 0).ne(0).cpu()
-    positions = torch.arange(arguments.width, device="cpu")
-    return positions < torch.tensor(lengths, device="cpu")[:, None]
 
 
 def _distance(expected: Any, actual: Any) -> float:
