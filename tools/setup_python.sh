@@ -7,11 +7,6 @@ set -euo pipefail
 purpose=$1 venv=$2
 pip() { "$venv/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile "$@"; }
 
-# pip runs with --no-compile. One import compiles only the modules of a large package that are used.
-first_import() { env -u PYTHONDONTWRITEBYTECODE "$venv/bin/python" -c "import $1" 2>/dev/null || true; }
-first_import torch & # runs concurrently with pip
-import_pid=$!
-
 # cmake and ninja as wheels when the system has none that is recent enough.
 cmake_version=$(cmake --version 2>/dev/null | awk 'NR == 1 {print $3}' || true)
 if [ "$(printf '%s\n' 3.24 "$cmake_version" | sort -V | head -n 1)" != 3.24 ]; then
@@ -56,5 +51,8 @@ if [ -n "${HORA_SETUP_ALL:-}" ]; then
   done
 fi
 
-wait "$import_pid"
+# pip runs with --no-compile. One import compiles only the modules of a large package that are used.
+# The imports follow the last pip: a process that maps a partly written library dies of SIGBUS.
+first_import() { env -u PYTHONDONTWRITEBYTECODE "$venv/bin/python" -c "import $1" 2>/dev/null || true; }
+first_import torch
 if [ "$purpose" = test ]; then first_import sklearn.datasets; fi
