@@ -32,7 +32,6 @@ _OLD_PATHS = {
     "hora.torch.compat.optimizers_0_1": (
         "torch.adasum_optimizer torch.in_backward_optimizer torch.optimizer.by_strategy"
     ),
-    "hora.legacy_c10d.c10d_functions": "torch.distributed.offered torch.distributed.torch_patches",
     "hora.torch.distributed.communicator": "torch.distributed.members",
     "hora.torch.distributed.ddp_hooks": "torch.distributed.compressed_gradients",
     "hora.torch.distributed.factory": "torch.distributed.joining",
@@ -85,20 +84,12 @@ _OLD_PATHS = {
         "torch.optimizer.group_parameters torch.wrapped_optimizer"
     ),
     "hora.torch.serialization": "torch.plain_data",
-    "hora.torch_patches.dynamo": "torch.distributed.dynamo",
-    "hora.legacy_c10d.patches.functional_ops": "torch.distributed.functional_ops",
-    "hora.torch_patches.replace_gloo": "replace_gloo",
     # Everything else.
     "hora._internal.lazy_import": "on_demand",
     "hora._internal.pickling": "pickling",
     "hora._internal.stack_trace": "whereabouts",
     "hora._internal.stopwatch": "pace",
     "hora._internal.text_decoding": "saved_text",
-    "hora.cli.bench.plot": "cli.bench_plot",
-    "hora.compat.module_aliases": "moved",
-    "hora.config.env_vars": "cli.variables variables",
-    "hora.config.horovod_env_vars": "horovod_settings",
-    "hora.config.parsers": "settings",
     "hora.data.dataset_check": "data.subset_check",
     "hora.data.weighted_sampling": "data.draws",
     "hora.elastic.references": "frameworks.references",
@@ -107,7 +98,6 @@ _OLD_PATHS = {
     "hora.horovod.shims": "horovod.names",
     "hora.horovod.torch_shims": "horovod.torch_names",
     "hora.integrations.lightning_base": "integrations.launched_ranks",
-    "hora.probes.cgroup": "cli.check.cgroup",
     "hora.ray_spark.cluster_task": "integrations.called_ranks",
     "hora.core.worker_topology": "membership.processes place",
 }  # fmt: skip
@@ -116,7 +106,6 @@ _OLD_PATHS = {
 _PACKAGE_MOVES = {
     ("hora", "hora.core"): "exit_hooks numpy_ops ops plain_data worker_topology",
     ("hora", "hora.frameworks"): "basics gradients objects replica_check",
-    ("hora", "hora.probes"): "gpu_probe gpus plugins",
     ("hora.frameworks.stages", "hora.elastic.stages"): "log plan replay signature",
     ("hora.tensorflow", "hora.frameworks.tensorflow"): (
         "collectives completion errors execution gradients normalization ordering"
@@ -129,9 +118,6 @@ _PACKAGE_MOVES = {
         "frozen_parameters host_group mapped_checkpoints retired_storages shard_layout "
         "sharded_update shared_gradients shared_state shared_tensor"
     ),
-    ("hora.torch.distributed", "hora.legacy_c10d"): (
-        "c10d_functions gloo_backend mixed_group operators process_group split tracing"
-    ),
     ("hora.torch.elastic", "hora.torch.elastic.distributed"): (
         "ddp ddp_state elastic_group fsdp process_groups"
     ),
@@ -142,10 +128,6 @@ _PACKAGE_MOVES = {
     ("hora.torch.elastic", "hora.torch.elastic.storage"): (
         "commit_memory directory_lock disk_checkpoint frozen_parameters mapped_memory replication "
         "resume_plan shared_snapshot snapshot"
-    ),
-    ("hora.torch_patches", "hora.legacy_c10d.patches"): (
-        "c10d_functions c10d_operators ddp_builtin_hook ddp_reducer functional_ops group_methods "
-        "plugin_table"
     ),
 }
 
