@@ -15,7 +15,7 @@ from hora.cli.verify.distances import norm
 from hora.cli.verify.division_causes import SEED, division_causes
 from hora.cli.verify.records import Run, Step
 
-_WRAP_LOADER = "\n  loader = hvd.wrap_loader(loader, optimizer)"
+_DIVIDE_MODEL = ", and divide the model's call:\n  model = hvd.data_parallel(model)"
 
 
 def certain_cause(difference: Difference) -> Cause | None:
@@ -161,8 +161,8 @@ def _other_batches(difference: Difference) -> Cause | None:
     if not (reference[0].batches and steps[0].batches):
         return None
     expected, actual = reference[0].batches[0], steps[0].batches[0]
-    is_divided = difference.converted.uses_data_parallel
-    if (actual.is_wrapped or is_divided) and actual.size != expected.size:
+    is_divided = actual.is_wrapped or difference.converted.uses_data_parallel
+    if is_divided and actual.size != expected.size:
         text = (
             f"A batch has {actual.size} samples on all ranks together, instead of {expected.size}"
         )
@@ -173,7 +173,7 @@ def _other_batches(difference: Difference) -> Cause | None:
     return Cause(
         text,
         "Keep the dataset, the sampler and the batch size of the original, without a "
-        "DistributedSampler" + f", and wrap the loader:{_WRAP_LOADER}" * (not is_divided),
+        "DistributedSampler" + _DIVIDE_MODEL * (not is_divided),
     )
 
 

@@ -132,6 +132,17 @@ def test_mistake_differs_with_its_cause(message):
     assert status is Status.DIFFER and message in text and "Remedy: " in text, text
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_other_samples_advise_data_parallel_unless_the_loader_is_wrapped(is_wrapped):
+    def change(step, index, rank):
+        other = MISTAKES["other samples than the reference"](step, index, rank)
+        return other | {"batches": [Batch(SIZES[index], is_wrapped=is_wrapped)]}
+
+    text = verdict_of(run(3, change))[1]
+    assert "without a DistributedSampler" in text and "wrap_loader" not in text, text
+    assert ("model = hvd.data_parallel(model)" in text) != is_wrapped, text
+
+
 BATCH, INPUT, OUTPUT = (Site(x, " of Net" * (x is not Stage.BATCH), "[0]") for x in Stage)
 WHOLE = Measurement((6, 5), 30.0)
 PARTS = {  # of three ranks
