@@ -33,9 +33,10 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, codec: hvd.Codec | None) -
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model, compression=codec or hvd.Compression.none)
+    model = hvd.data_parallel(model)
     train_set = TensorDataset(pixels[TEST_SIZE:], labels[TEST_SIZE:])
     sampler = RandomSampler(train_set, num_samples=STEPS * BATCH_SIZE)
-    loader = hvd.wrap_loader(DataLoader(train_set, BATCH_SIZE, sampler=sampler), optimizer)
+    loader = DataLoader(train_set, BATCH_SIZE, sampler=sampler)
     for inputs, targets in loader:
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(inputs), targets).backward()

@@ -1,13 +1,16 @@
-"""Compares synchronous and asynchronous parameter server training when one rank is slow.
+"""Compares three ways to train when one rank is slow.
 
     horarun -np 4 --servers 1 python examples/08_straggler.py
 
-In synchronous training, all ranks wait for the straggler. In asynchronous training no rank waits,
-so the model sees more samples in the same time and reaches a higher accuracy.
+With synchronous parameter servers, all ranks wait for the straggler. With asynchronous ones, no
+rank waits, so the model sees more samples in the same time and reaches a higher accuracy.
+data_parallel with shares="auto" stays synchronous and needs no server: it gives the straggler fewer
+rows of each batch.
 """
 
 import math
 import time
+from functools import partial
 
 import hora.torch as hvd
 import torch
@@ -15,15 +18,27 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 SECONDS = 1.5
-PAUSE_S = 0.05
-BATCH_SIZE = 16
+PAUSE_PER_SAMPLE_S = 0.003  # on rank 0
+BATCH_SIZE = 16  # per rank
 TEST_SIZE = 450
 
 
-def train(pixels: torch.Tensor, labels: torch.Tensor, staleness: float) -> tuple[float, float]:
-    """Trains for SECONDS and returns the test accuracy and the samples per second."""
-    torch.manual_seed(1)
-    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+class Classifier(nn.Sequential):
+    """A digit classifier that trains slowly on rank 0."""
+
+    def __init__(self) -> None:
+        super().__init__(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+
+    def forward(self, pixels: torch.Tensor) -> torch.Tensor:
+        if self.training and hvd.rank() == 0:
+            time.sleep(PAUSE_PER_SAMPLE_S * len(pixels))
+        return super().forward(pixels)
+
+
+def train_with_servers(
+    model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor, staleness: float
+) -> int:
+    """Trains on each rank's own batches for SECONDS. Returns the number of samples of all ranks."""
     # No rank holds the averaged gradients, so wrap_optimizer does not apply.
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
@@ -35,16 +50,29 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, staleness: float) -> tuple
     hvd.barrier()
     end = time.monotonic() + SECONDS
     while time.monotonic() < end:
-        if hvd.rank() == 0:
-            time.sleep(PAUSE_S)
         indices = torch.randint(TEST_SIZE, len(labels), (BATCH_SIZE,), generator=generator)
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         optimizer.step()
         samples += BATCH_SIZE
     optimizer.flush()  # every rank gets the server's current parameters
-    accuracy = (model(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean()
-    return float(accuracy), float(hvd.allreduce(torch.tensor(samples), op=hvd.Sum)) / SECONDS
+    return int(hvd.allreduce(torch.tensor(samples), op=hvd.Sum))
+
+
+def train_with_shares(model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor) -> int:
+    """Trains on batches that all ranks divide for SECONDS. Returns the number of samples."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    optimizer = hvd.wrap_optimizer(optimizer, model)
+    model = hvd.data_parallel(model, shares="auto")
+    samples = 0
+    end = time.monotonic() + SECONDS
+    while hvd.broadcast_object(time.monotonic() < end):  # all ranks must take the same steps
+        indices = torch.randint(TEST_SIZE, len(labels), (BATCH_SIZE * hvd.size(),))
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
+        optimizer.step()
+        samples += len(indices)
+    return samples
 
 
 def main() -> None:
@@ -52,8 +80,16 @@ def main() -> None:
     digits = load_digits()
     pixels = torch.tensor(digits.data / 16).float()
     labels = torch.tensor(digits.target)
-    for mode, staleness in {"synchronous": 0, "asynchronous": math.inf}.items():
-        accuracy, rate = train(pixels, labels, staleness)
+    modes = {
+        "synchronous": partial(train_with_servers, staleness=0),
+        "asynchronous": partial(train_with_servers, staleness=math.inf),
+        "shares": train_with_shares,
+    }
+    for mode, train in modes.items():
+        hvd.set_seed(1)
+        model = Classifier()
+        rate = train(model, pixels, labels) / SECONDS
+        accuracy = (model.eval()(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean()
         hvd.print_rank0(f"{mode:12} accuracy {accuracy:.3f}, {rate:8.1f} samples per second")
 
 

@@ -9,6 +9,10 @@ weights, so nothing is downloaded. --model fine-tunes a pretrained model from th
 or from a directory instead. bert-base-cased has 440 MB, and a step takes seconds on a CPU.
 Add --samples 128 to try a few steps, which are too few for a useful accuracy.
 
+This is the example of wrap_loader, with which the whole loop runs on one part of each batch. The
+ranks therefore need their own seeds for dropout. For a new script, follow 20_language_model.py,
+which uses data_parallel.
+
 Evaluation is distributed too: each rank classifies part of the test set, and the predictions are
 gathered into one report. The last line is a bag-of-words baseline.
 """

@@ -30,8 +30,9 @@ def train(lr: float) -> float:
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
+    model = hvd.data_parallel(model)
     train_set = TensorDataset(pixels[TEST_SIZE:], labels[TEST_SIZE:])
-    loader = hvd.wrap_loader(DataLoader(train_set, BATCH_SIZE, shuffle=True), optimizer)
+    loader = DataLoader(train_set, BATCH_SIZE, shuffle=True)
     for _ in range(EPOCHS):
         for inputs, targets in loader:
             optimizer.zero_grad()

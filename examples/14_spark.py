@@ -48,8 +48,8 @@ def train(folder: str) -> float:
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
+    model = hvd.data_parallel(model)
     loader = DataLoader(read(f"{folder}/training"), BATCH_SIZE, shuffle=True)
-    loader = hvd.wrap_loader(loader, optimizer)
     for _ in range(EPOCHS):
         for pixels, labels in loader:
             optimizer.zero_grad()

@@ -80,9 +80,10 @@ def test_rare_classes(run_example):
 @pytest.mark.usefixtures("servers")
 @pytest.mark.extended
 def test_straggler(run_example):
-    _, sync_rate, async_accuracy, async_rate = run_example("08_straggler.py")
-    assert async_accuracy >= 0.85
-    assert async_rate >= 1.5 * sync_rate
+    numbers = run_example("08_straggler.py")
+    _, sync_rate, async_accuracy, async_rate, shares_accuracy, shares_rate = numbers
+    assert min(async_accuracy, shares_accuracy) >= 0.85
+    assert min(async_rate, shares_rate) >= 1.5 * sync_rate
 
 
 @pytest.mark.extended
