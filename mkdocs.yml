@@ -37,6 +37,7 @@ nav:
       - guides/training.md
       - guides/dividing-a-model.md
       - guides/balancing.md
+      - guides/sharded-data.md
       - guides/verify.md
       - guides/collectives.md
       - guides/running.md
@@ -58,7 +59,6 @@ nav:
       - Data parallelism: concepts/data-parallelism.md
       - Averaging in the backward pass: concepts/wrap-optimizer.md
       - Divided calls: concepts/divided-calls.md
-      - Dividing a loader: concepts/wrap-loader.md
       - The optimizer's step: concepts/optimizer-step.md
       - Hierarchical allreduce: concepts/hierarchical.md
       - Imbalanced data: concepts/imbalanced-data.md
@@ -94,6 +94,7 @@ nav:
       - reference/commands.md
       - Environment variables: variables.md
       - reference/wrap-optimizer.md
+      - reference/wrap-loader.md
       - reference/torch-distributed.md
       - reference/launchers.md
       - reference/fault-tolerance.md

@@ -66,6 +66,11 @@ TABLES = {
     "packed-allreduce", "packed-steps", "packed-bytes",
 }  # fmt: skip
 ALL_TABLES = TABLES | data_parallel_tables.TABLES
+# The blocks of the divided calls that are on the development page.
+DIVIDED_DETAILS = (
+    "eight-ranks", "lengths-memory", "lengths-distance", "whole-batch-added", "call-share",
+    "loading-time",
+)  # fmt: skip
 # The label of each further line of a training step between hosts.
 STEP_VARIANTS = {
     WITHOUT_TLS: "… without TLS",
@@ -274,13 +279,14 @@ def render(tables: Tables) -> dict[Path, str]:
     }
     divided, autocast = load(path_of("data_parallel")), load(path_of("autocast"))
     training |= data_parallel_tables.blocks(divided | autocast)
+    details = {name: training.pop(name) for name in DIVIDED_DETAILS}
     training |= {"data-parallel-origin": origins(divided), "autocast-origin": origins(autocast)}
     collectives = {
         name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
     }
     collectives |= {"idle": idle(tables), "allreduce-cpu": allreduce_cpu(tables)}
     blocks = {PAGE: training, COLLECTIVES_PAGE: collectives}
-    blocks[DEVELOPMENT_PAGE] = {
+    blocks[DEVELOPMENT_PAGE] = details | {
         "many-cores": many_cores(tables),
         "freed-memory": freed_memory(tables),
     }

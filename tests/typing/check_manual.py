@@ -31,12 +31,12 @@ GUIDES = [
     "docs/guides/training.md",
     "docs/guides/dividing-a-model.md",
     "docs/guides/balancing.md",
-    "docs/concepts/wrap-loader.md",
+    "docs/guides/sharded-data.md",
+    "docs/reference/wrap-loader.md",
 ]
 # Maps a substring of a block to the statement that the block assumes.
 ASSUMED = {
     "DataLoader(train_set": "train_set = make_dataset()",
-    "file=log": "loss = loss_of(make_batches()[0])",
     "in batches[": "batches = make_batches()",
 }
 
@@ -44,7 +44,7 @@ ASSUMED = {
 def blocks_of(page: str) -> list[manual.Block]:
     blocks = [each for each in manual.BLOCKS if (each.page, each.language) == (page, "python")]
     assert blocks, f"{page} has no Python block"
-    return blocks
+    return [each for each in blocks if each.needs != "optuna"]  # `make lint` lacks that package
 
 
 def write_scripts(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""The manual's examples for TensorFlow and Keras, and for jobs on Ray and Spark."""
+"""The manual's examples for TensorFlow, Keras, Optuna and loggers, and for Ray and Spark."""
 
 from __future__ import annotations
 
@@ -45,6 +45,60 @@ for name in ("spark.driver.host", "spark.driver.bindAddress"):
 builder.getOrCreate()
 """,
 }
+_FILE_TABLE = f"""
+import sys
+
+sys.path.insert(0, {str(manual.ROOT / "tests/python")!r})
+
+import hora.torch as hvd
+from support.package import file_table
+
+hvd.init()
+for case, usage in file_table.USAGES.items():
+    if usage.needs:
+        file_table.check_row(hvd, case)
+"""
+# The program around the example of Optuna. More than 10 trials include some that use the results.
+_SEARCH = """
+import hora.torch as hvd
+import optuna
+import torch
+
+
+def objective(trial):
+    hvd.set_seed(0)
+    inputs, model = torch.randn(8, 4), torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), trial.suggest_float("lr", 0.01, 0.3))
+    if is_divided:
+        optimizer = hvd.wrap_optimizer(optimizer, model)
+        model = hvd.data_parallel(model)
+    model(inputs).square().mean().backward()
+    optimizer.step()
+    return model(inputs).square().mean().item()
+
+
+hvd.init()
+optuna.logging.set_verbosity(optuna.logging.ERROR)
+trials = []
+for is_divided in (False, True):
+    exec({example!r})
+    trials.append([(each.params["lr"], each.value) for each in study.trials])
+torch.testing.assert_close(trials[1], trials[0], rtol=0, atol=1e-5)
+assert len(trials[1]) > 10 and hvd.allgather_object(trials[1]) == [trials[1]] * 2
+"""
+
+
+@needs("tensorboardX", "tqdm")
+def test_lines_for_loggers_give_the_outputs_of_one_process(tmp_path):
+    (tmp_path / "program.py").write_text(_FILE_TABLE)
+    run(HORARUN, str(tmp_path / "program.py"), tmp_path)
+
+
+@needs("optuna")
+def test_search_with_a_seeded_sampler_has_the_trials_of_one_process(tmp_path):
+    (block,) = manual.python("optuna")
+    (tmp_path / "program.py").write_text(_SEARCH.format(example=block.text))
+    run(HORARUN, str(tmp_path / "program.py"), tmp_path)
 
 
 @pytest.mark.timeout(300)

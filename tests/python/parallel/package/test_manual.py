@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import importlib
-import os
+import random
 import re
 from contextlib import suppress
 from types import SimpleNamespace
@@ -12,7 +12,7 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
-from support.package import manual
+from support.package import file_table, manual
 from support.package.example_env import ExampleEnv
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import Subset
@@ -152,6 +152,21 @@ def is_same_on_all_ranks(names, value):
     return all(each == value for each in names["hvd"].allgather_object(value))
 
 
+def has_equal_generators(names):
+    """Returns whether all ranks draw the same numbers, although rank 0 has drawn some alone."""
+    draws = random.random(), numpy.random.random(), torch.rand(()).item()
+    has_drawn = bool(names["plotted"]) == names["hvd"].is_primary()
+    return is_same_on_all_ranks(names, draws) and has_drawn
+
+
+def has_own_shard(names):
+    """Returns whether the ranks' shards together have each sample, apart from a few repeats."""
+    shards = names["hvd"].allgather_object(list(names["sampler"]))
+    indices = [index for shard in shards for index in shard]
+    repeats = len(indices) - len(names["dataset"])
+    return set(indices) == set(range(len(names["dataset"]))) and repeats < len(shards)
+
+
 # Maps a substring of a block to a check of the result that the manual describes.
 EXPECTATIONS = {
     "stratify=labels": every_class,
@@ -159,7 +174,8 @@ EXPECTATIONS = {
     "ema = ": lambda names: is_same_on_all_ranks(names, names["ema"].head.weight.tolist()),
     "old_path": has_old_weights,
     "set_weight(0 if": weighs_samples,
-    '"loss.txt"': lambda names: os.path.exists("loss.txt") == names["hvd"].is_primary(),
+    "fork_rng": has_equal_generators,
+    "set_epoch(epoch)  # another": has_own_shard,
     "total / len(loader)": lambda names: round(names["total"] / len(names["loader"]), 4) == 0.6532,
     "total = h": lambda names: torch.equal(
         names["total"], names["hvd"].allreduce(names["tensor"], op=names["hvd"].Sum)
@@ -214,8 +230,20 @@ def test_divided_call_has_the_result_of_the_undivided_one(hvd, block, result, tm
     torch.testing.assert_close(run(hvd), run(SimpleNamespace(data_parallel=undivided, **calls)))
 
 
+@CPU
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("case", [x for x in file_table.ROWS if not file_table.USAGES[x].needs])
+def test_line_for_files_gives_the_outputs_of_one_process(hvd, case):
+    """The rows that need other packages run in ecosystem/test_manual_frameworks.py."""
+    file_table.check_row(hvd, case)
+
+
+def test_guide_has_every_row_for_files():
+    assert file_table.ROWS.keys() == file_table.USAGES.keys()
+
+
 TRAINING = "docs/guides/training.md"
-WRAP_LOADER = "docs/concepts/wrap-loader.md"
+WRAP_LOADER = "docs/reference/wrap-loader.md"
 # The blocks that a script with checkpoints consists of, each as its page and a substring.
 CHECKPOINT_RECIPES = {
     "data_parallel": [

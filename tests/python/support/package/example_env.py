@@ -87,6 +87,12 @@ class ExampleEnv:
         if "def total_loss" in text:
             self.names["samples"] = list(DataLoader(Subset(dataset, range(17))))
             model.eval()  # BatchNorm cannot train on one sample
+        if "plot_random_samples" in text:
+            hvd.set_seed(0)
+            plotted = self.names["plotted"] = []
+            self.names["plot_random_samples"] = lambda: plotted.extend(
+                [random.random(), numpy.random.random(), torch.rand(())]
+            )
         if "old_path" in text:
             weights = nn.DataParallel(Net()).state_dict()
             self.names |= {"old_path": str(folder / "old.pt"), "old_weights": weights}

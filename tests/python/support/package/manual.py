@@ -15,6 +15,7 @@ _NEEDS = {
     "hora.tensorflow": "framework",
     "hora.keras": "framework",
     "import jax": "framework",
+    "optuna.": "optuna",
     "hora.ray": "cluster",
     "hora.spark": "cluster",
     "torch.cuda": "gpu",

@@ -116,7 +116,8 @@ def test_goal_is_published_without_changing_other_tables(step_seconds, monkeypat
     monkeypatch.setattr(report, "publish", mock.Mock())
 
     def page():
-        return report.render(results.load(results.path_of("comparisons")))[report.PAGE]
+        pages = report.render(results.load(results.path_of("comparisons")))
+        return pages[report.PAGE] + pages[report.DEVELOPMENT_PAGE]
 
     before = page()
     step_seconds |= {DDP_ON_GLOO: 2.0, REBALANCED: 0.8}
