@@ -22,7 +22,7 @@ from hora.torch.divided.division import Division, divide_by_count, divide_by_len
 from hora.torch.divided.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
 from hora.torch.divided.fingerprints import fingerprints_of, text_digest
 from hora.torch.divided.generators import OwnGenerators
-from hora.torch.divided.join import Join
+from hora.torch.divided.join import Join, Usage
 from hora.torch.divided.leaves import has_leaves
 from hora.torch.divided.model_state import buffer_check, reject_batch_norm
 from hora.torch.divided.options import Options, Signature
@@ -32,7 +32,7 @@ from hora.torch.divided.selection import select_rows
 from hora.torch.divided.speeds import NO_REPORT, Speeds, current_speeds
 from hora.torch.divided.ties import Ties
 from hora.torch.divided.unjoined import PendingTotal
-from hora.torch.parts.containers import flatten, path_text, replace
+from hora.torch.parts.containers import Path, flatten, path_text, replace
 from hora.torch.parts.part import Part
 from hora.torch.parts.results import BatchResults, Select
 from hora.torch.parts.sums import combine_pieces, reduce
@@ -49,6 +49,22 @@ class Function(NamedTuple):
     options: Options
     signature: Signature
     modules: Sequence[nn.Module]  # the module, if the function is one
+
+
+class _Entered(NamedTuple):
+    """What a call knows once it has divided its arguments."""
+
+    arguments: Arguments
+    division: Division
+    modules: Sequence[nn.Module]  # the function's own, and those among the arguments
+
+
+class _Left(NamedTuple):
+    """What a call knows once its function has returned."""
+
+    template: Any  # the result of the first piece
+    paths: Sequence[Path]  # of its leaves
+    join: Join
 
 
 @never_compile
@@ -77,7 +93,8 @@ class Call:
         self._inside = ExitStack()
         self._collectives = 0
         self._described: dict[str, str] | None = None  # the arguments
-        self._part = _NO_PART
+        self._entered: _Entered | None = None
+        self._left: _Left | None = None
         self._equal = EqualValues()
         self._ties = Ties()
         self._totals: list[tuple[Any, int | None]] = []
@@ -88,6 +105,10 @@ class Call:
         self._has_reported = False  # the ranks have exchanged their reports
         self._failure: Exception | None = None  # the error that they have agreed on
 
+    @property
+    def _part(self) -> Part:
+        return _NO_PART if self._entered is None else self._entered.division.part
+
     # --- the stages ------------------------------------------------------------------------------
 
     @never_compile
@@ -97,22 +118,21 @@ class Call:
         """Returns the positional and keyword arguments of each of this rank's pieces."""
         function = self._function
         watch_backward_passes(self._owner)
-        self._arguments = arguments = Arguments(function.options, function.signature, args, kwargs)
+        arguments = Arguments(function.options, function.signature, args, kwargs)
         self._described = arguments.describe()
         late_checks.run()
-        self._division = self._divide(arguments)
-        self._part = self._division.part
-        self.span = self.span._replace(has_rows=bool(self._part.size))
+        division = self._divide(arguments)
         given = (each.value for each in arguments.leaves if isinstance(each.value, nn.Module))
-        self._modules = [*function.modules, *given]
+        self._entered = entered = _Entered(arguments, division, [*function.modules, *given])
+        self.span = self.span._replace(has_rows=bool(division.part.size))
         this_thread.call = self
         self._inside.callback(self._close_span)
-        own = select_rows(arguments.leaves, self._division, self._owner, self._ties)
-        pieces = list(arguments.pieces(self._division, own))
+        own = select_rows(arguments.leaves, division, self._owner, self._ties)
+        pieces = list(arguments.pieces(division, own))
         if function.options.mask is not None:
-            reject_batch_norm(self._modules, self._inside)
+            reject_batch_norm(entered.modules, self._inside)
         if self._ranks > 1:
-            self._fingerprint(arguments)
+            self._fingerprint(arguments, division)
             self._generators = OwnGenerators(self._rank)
             self._inside.callback(self._restore_generators)
         return pieces
@@ -122,9 +142,10 @@ class Call:
         """Prepares the results of the pieces for ``join``."""
         if self._failure is not None:  # the function has caught it
             raise self._failure
-        self._template = outputs[0]
+        assert self._entered is not None
+        arguments, division, modules = self._entered
         pieces = [flatten(each, has_leaves) for each in outputs]
-        self._paths = [path for path, _ in pieces[0]]
+        paths = [path for path, _ in pieces[0]]
         if (
             len(pieces) > 1
             and len({tuple(path_text("", path) for path, _ in each) for each in pieces}) > 1
@@ -134,28 +155,37 @@ class Call:
                 "the same fields for all rows, or a list with one item per row as "
                 "hvd.Samples(items)"
             )
-        columns = [[each[index][1] for each in pieces] for index in range(len(self._paths))]
+        columns = [[each[index][1] for each in pieces] for index in range(len(paths))]
         columns = list(map(self._with_totals, columns))
         batch = self.next_collective(_END, is_last=True)
-        options, padding = self._function.options, self._arguments.padding
-        context = Context(options, self._division, padding, batch, self._totals)
-        results = [result_of(context, *each) for each in zip(self._paths, columns, strict=True)]
+        context = Context(self._function.options, division, arguments.padding, batch, self._totals)
+        results = [result_of(context, *each) for each in zip(paths, columns, strict=True)]
         self._inside.close()
         if self._ranks > 1:
-            buffer_check.add_to(self._equal, self._modules, self._owner.number)
-        self._join = Join(context, self._owner, self._ties, self._equal)
-        self._join.prepare(self._paths, results, self.span.first)
+            buffer_check.add_to(self._equal, modules, self._owner.number)
+        join = Join(
+            context,
+            self._owner,
+            self._ties,
+            self._equal,
+            paths=paths,
+            results=results,
+            first_node=self.span.first,
+        )
+        self._left = _Left(outputs[0], paths, join)
 
     @never_compile
     def join(self) -> Any:
         """Returns the result of the whole batch. Collective."""
+        assert self._left is not None
+        template, paths, join = self._left
         try:
-            used, seconds, loads = self._join.exchange([self._used_generators, *self._speed_report])
+            exchanged = join.exchange(Usage(self._used_generators, *self._speed_report))
             if self._generators is not None:
-                self._generators.advance(set(map(int, used)))
+                self._generators.advance(set(map(int, exchanged.usage.generators)))
             if self._speeds is not None:
-                self._speeds.record(seconds, loads)
-            return replace(self._template, zip(self._paths, self._join.results(), strict=True))
+                self._speeds.record(exchanged.usage.seconds, exchanged.usage.load)
+            return replace(template, zip(paths, join.results(exchanged), strict=True))
         finally:
             self._release()
 
@@ -169,8 +199,8 @@ class Call:
         try:
             if self._has_reported or is_engine_failure or not isinstance(error, Exception):
                 return
-            if not isinstance(error, HoraError) and self._part.total:
-                note = reports.describe_part(self._arguments, self._part, self._rank)
+            if not isinstance(error, HoraError) and self._entered and self._part.total:
+                note = reports.describe_part(self._entered.arguments, self._part, self._rank)
                 reports.add_note(error, note)
             self.next_collective("an error").interrupt()
             agreed = reports.error_of(self._exchange_reports("an error", None, error), error)
@@ -284,7 +314,7 @@ class Call:
             )
         return shares if self._ranks > 1 else None
 
-    def _fingerprint(self, arguments: Arguments) -> None:
+    def _fingerprint(self, arguments: Arguments, division: Division) -> None:
         assert self._described is not None
         for leaf, (name, text) in zip(arguments.leaves, self._described.items(), strict=False):
             if name == "self":  # it may hold a whole dataset, or the records of one rank
@@ -293,7 +323,7 @@ class Call:
             for each in fingerprints_of(leaf.value):
                 self._equal.add(f"the argument {name}", ARGUMENT_REMEDY, each + offset)
         remedy = "Pass the same mask, pieces and shares on all ranks"
-        self._equal.add("the division", remedy, text_digest(repr(self._division.sizes)))
+        self._equal.add("the division", remedy, text_digest(repr(division.sizes)))
 
     # --- the end ---------------------------------------------------------------------------------
 
@@ -308,5 +338,6 @@ class Call:
         torch.clear_autocast_cache()
 
     def _release(self) -> None:
-        """Drops all references, because the nodes of the totals refer to this object."""
-        vars(self).clear()
+        """Drops the references to tensors, because the nodes of the totals refer to this object."""
+        self._entered = self._left = self._failure = self._generators = None
+        self._ties, self._totals, self._equal = Ties(), [], EqualValues()

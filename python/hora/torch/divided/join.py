@@ -7,7 +7,7 @@ from array import array
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 
@@ -35,21 +35,62 @@ _SHAPE_REMEDY = (
 )
 
 
-class Join:
-    """Call ``prepare``, ``exchange`` and ``results``, in this order.
+class Usage(NamedTuple):
+    """The numbers that ``Call`` exchanges. Each field is one rank's number, or a ``Column``."""
 
-    Each rank sends one row of numbers, its *header*, with the results.
+    generators: Any  # the bits of those that the function has used
+    seconds: Any  # of an earlier lap, for shares="auto"
+    load: Any  # of that lap
+
+
+class _Header(NamedTuple):
+    """The sections of the row of numbers that each rank sends with its results.
+
+    Each item of a section is one rank's number, or a ``Column`` after the exchange.
     """
 
-    def __init__(self, context: Context, owner: Owner, ties: Ties, equal: EqualValues) -> None:
+    usage: Sequence[Any]  # see Usage
+    captured: Sequence[Any]  # the parameters of Join._adopt_captured
+    fingerprints: Sequence[Any]  # see EqualValues
+    digests: Sequence[Any]  # of the shape of each result
+    masks: Sequence[Any]  # see Ties
+
+    def columns(self, gathered: list[float]) -> _Header:
+        """Returns the columns of all ranks' headers, which have the lengths of this one."""
+        length = sum(map(len, self))
+        columns = iter([gathered[index::length] for index in range(length)])
+        return _Header(*(list(islice(columns, len(each))) for each in self))
+
+
+class Exchanged(NamedTuple):
+    """What the ranks have sent."""
+
+    usage: Usage
+    rows: list[GatheredRows | None]  # of each result
+    digests: Sequence[Column]  # of each result
+    masks: list[set[int]]  # see Ties.decode
+
+
+class Join:
+    """Call ``exchange``, and then ``results``."""
+
+    def __init__(
+        self,
+        context: Context,
+        owner: Owner,
+        ties: Ties,
+        equal: EqualValues,
+        *,
+        paths: Sequence[Path],
+        results: Sequence[Result],
+        first_node: int,
+    ) -> None:
+        """Computes what this rank sends. Does not communicate."""
         self._batch = context.batch
         self._division = context.division
         self._owner = owner
         self._ties = ties
         self._equal = equal
-
-    def prepare(self, paths: Sequence[Path], results: Sequence[Result], first_node: int) -> None:
-        """Computes what this rank sends. Does not communicate."""
         self._names = [path_text("result", each) for each in paths]
         self._results = results
         self._reach = reach = Reach(self._owner, first_node)
@@ -66,12 +107,12 @@ class Join:
             *fingerprint_of_trained(reach.leaves, self._owner.number),
         ]
 
-    def exchange(self, further: Sequence[float]) -> Sequence[Column]:
-        """Exchanges the results, and runs the checks. Returns the ranks' ``further`` numbers."""
+    def exchange(self, usage: Usage) -> Exchanged:
+        """Exchanges the results, and runs the checks. Collective."""
         results, equal = self._results, self._equal
         digests = [each.digest for each in results]
-        sections = [further, self._captured, equal.on_host, digests, self._masks]
-        header = array("d", chain.from_iterable(sections))
+        own = _Header(usage, self._captured, equal.on_host, digests, self._masks)
+        header = array("d", chain.from_iterable(own))
         tensors = [each.rows for each in results if each.rows is not None]
         # With the dtype of the results, nothing needs a conversion to bytes.
         dtypes = (each.dtype for each in tensors if each.is_cpu and each.is_floating_point())
@@ -86,30 +127,23 @@ class Join:
             )
         except MismatchError as error:
             self._explain(error)
-        headers = next(rows).whole.view(torch.float64).tolist()
-        length = len(header)
-        columns = iter([headers[index::length] for index in range(length)])
-        gathered, captured, prints, self._digests, masks = [
-            list(islice(columns, len(each))) for each in sections
-        ]
-        self._rows: list[GatheredRows | None] = [
-            None if each.rows is None else next(rows) for each in results
-        ]
+        headers = own.columns(next(rows).whole.view(torch.float64).tolist())
+        gathered = [None if each.rows is None else next(rows) for each in results]
         try:
-            equal.check_on_host(prints)
+            equal.check_on_host(headers.fingerprints)
         except MismatchError as error:
             self._explain(error, has_cause=True)
         if gpu_row is not None:
             equal.check_later(next(rows).whole)
-        if any(x.has_error(y) for x, y in zip(results, self._digests, strict=True)):
+        if any(x.has_error(y) for x, y in zip(results, headers.digests, strict=True)):
             self._explain(MismatchError("data_parallel: the shapes of the results differ"))
-        self._adopt_captured(*captured)
-        self._masks_by_rank = self._ties.decode(masks)
-        return gathered
+        self._adopt_captured(*headers.captured)
+        masks = self._ties.decode(headers.masks)
+        return Exchanged(Usage(*headers.usage), gathered, headers.digests, masks)
 
-    def results(self) -> list[Any]:
+    def results(self, exchanged: Exchanged) -> list[Any]:
         """Returns the joined results. Collective if a result is a constant on some ranks."""
-        sizes, masks = self._division.sizes, self._masks_by_rank
+        sizes, masks = self._division.sizes, exchanged.masks
         ranks, contributors = len(sizes), len(sizes) - sizes.count(0)
         are_equal = [each.is_whole and contributors == ranks for each in self._results]
         joined = []
@@ -121,7 +155,8 @@ class Join:
                     tokens.extend(parameter_token(name, result.sources))
                 factor = ranks / (contributors if result.is_whole else 1) if contributors else 0
                 attach = partial(self._attach, factor if self._batch.part.size else 0, tokens)
-            joined.append(result.joined(Received(self._rows[index], self._digests[index], attach)))
+            received = Received(exchanged.rows[index], exchanged.digests[index], attach)
+            joined.append(result.joined(received))
         return joined
 
     def _attach(
