@@ -8,17 +8,73 @@ PyTorch versions: all.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from enum import IntEnum, auto
+from typing import Any, NamedTuple
 
 import torch
+
+from hora.torch_patches.dynamo import never_compile
 
 _autograd: Any = torch.autograd  # typed as Any to allow the patch
 
 
+class EngineCall(NamedTuple):
+    """The arguments of autograd's engine, under its names."""
+
+    tensors: Sequence[Any]  # the tensors or edges at which the pass starts
+    grad_tensors: Sequence[torch.Tensor | None]
+    keep_graph: bool
+    create_graph: bool
+    inputs: Sequence[Any]
+    allow_unreachable: bool
+    accumulate_grad: bool  # False for torch.autograd.grad
+
+
+Engine = Callable[[EngineCall], Any]
+Handler = Callable[[Engine, EngineCall], Any]
+
+
+class Layer(IntEnum):
+    """The users of the patch, from the innermost to the outermost."""
+
+    OPTIMIZER = auto()
+    LOADER = auto()
+    DIVIDED = auto()
+
+
+class _Layers:
+    """The engine, enclosed by the handlers in the order of their layers."""
+
+    def __init__(self) -> None:
+        self._original = _autograd._engine_run_backward
+        self._handlers: dict[Layer, Handler] = {}
+        self._outermost: Engine = self._run_engine
+        patched = functools.partial(self._run)  # adds no frame for torch.compile to trace
+        _autograd._engine_run_backward = functools.update_wrapper(patched, self._original)
+
+    def add(self, layer: Layer, handler: Handler) -> None:
+        self._handlers[layer] = handler
+        engine: Engine = self._run_engine
+        for _, each in sorted(self._handlers.items()):
+            engine = functools.partial(each, engine)
+        self._outermost = engine
+
+    @never_compile
+    def _run(self, *args: Any, **kwargs: Any) -> Any:
+        return self._outermost(EngineCall(*args, **kwargs))
+
+    def _run_engine(self, call: EngineCall) -> Any:
+        *positional, allow_unreachable, accumulate_grad = call
+        return self._original(
+            *positional, allow_unreachable=allow_unreachable, accumulate_grad=accumulate_grad
+        )
+
+
+_layers = functools.cache(_Layers)
+
+
 @functools.cache
-def patch_backward(run: Callable[..., Any]) -> None:
-    """Replaces each call of the engine with ``run(original, *args, **kwargs)``, once."""
-    original = _autograd._engine_run_backward
-    patched = functools.partial(run, original)  # adds no frame for torch.compile to trace
-    _autograd._engine_run_backward = functools.update_wrapper(patched, original)
+def patch_backward(layer: Layer, handler: Handler) -> None:
+    """Replaces each call of the engine with ``handler(inner layers, call)``, once."""
+    _layers().add(layer, handler)

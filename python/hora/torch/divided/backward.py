@@ -7,7 +7,7 @@ results of a call, and makes ``torch.autograd.grad`` return the gradients of one
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Any
 
@@ -16,22 +16,14 @@ from torch import nn
 
 from hora.errors import UsageError
 from hora.process_sets import global_process_set
-from hora.torch.divided import crossings, local_gradients
+from hora.torch.divided import local_gradients
 from hora.torch.divided.crossings import Captured, Exit, Owner, Pass, as_shared
-from hora.torch.divided.scope import (
-    PassScope,
-    Spans,
-    enclosing_span,
-    running_call,
-    running_passes,
-    this_thread,
-)
+from hora.torch.divided.scope import Spans, running_call, running_passes, this_thread
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer import activity
 from hora.torch.optimizer.no_sync import parameters_in_no_sync
 from hora.torch.parts.averages import Averages, Gradients, Like, grad_with_averages, nodes_of
-from hora.torch_patches.backward_calls import patch_backward
-from hora.torch_patches.dynamo import never_compile
+from hora.torch_patches.backward_calls import Engine, EngineCall, Layer, patch_backward
 
 _NAME = "data_parallel.autograd"
 # The calls whose nodes a pass may reach. The nodes of its results keep a call in this set. Without
@@ -42,7 +34,7 @@ _latest_call: list[Owner] = []  # at most one
 
 def watch_backward_passes(call: Owner) -> None:
     """Checks the backward passes that may reach this call."""
-    patch_backward(_run_backward)
+    patch_backward(Layer.DIVIDED, _run_backward)
     _live_calls.add(call)
     _latest_call[:] = [call]
 
@@ -55,35 +47,32 @@ def _on_training(_reducer: object, is_step: bool) -> None:
 activity.observers.append(_on_training)
 
 
-@never_compile
-def _run_backward(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    scope = PassScope(this_thread.spans, enclosing_span())
-    roots, accumulates = nodes_of(args[0]), bool(kwargs.get("accumulate_grad"))
-    if scope.enclosing is not None:
+def _run_backward(engine: Engine, arguments: EngineCall) -> Any:
+    current = Pass()
+    roots, accumulates = nodes_of(arguments.tensors), arguments.accumulate_grad
+    if current.enclosing is not None:
         if running_call() is not None:
             _check_inner_pass(roots, accumulates=accumulates)
         has_crossing = False
     else:
-        has_crossing = bool(_live_calls) and _check_entrances(roots, scope.spans)
-    current = Pass()
-    running_passes.append(scope)
-    crossings.passes.append(current)
+        has_crossing = bool(_live_calls) and _check_entrances(roots, current.spans)
+    running_passes.append(current)
+    # Autograd's threads for GPUs would give new nodes the sequence numbers of other calls.
+    is_serial = arguments.create_graph
     try:
-        # Autograd's threads for GPUs would give new nodes the sequence numbers of other calls.
-        with torch.autograd.set_multithreading_enabled(False) if args[3] else nullcontext():
+        with torch.autograd.set_multithreading_enabled(False) if is_serial else nullcontext():
             if has_crossing and not accumulates:
-                return _grad(engine, args, roots, current)
-            return engine(*args, **kwargs)
+                return _grad(engine, arguments, roots, current)
+            return engine(arguments)
     finally:
-        running_passes.remove(scope)
-        crossings.passes.remove(current)
+        running_passes.remove(current)
         if accumulates and current.owners:
             local_gradients.record([x for each in current.owners for x in each.captured.leaves])
 
 
-def _grad(engine: Callable[..., Any], args: Sequence[Any], roots: list[Any], current: Pass) -> Any:
+def _grad(engine: Engine, arguments: EngineCall, roots: list[Any], current: Pass) -> Any:
     """Runs ``torch.autograd.grad`` through a call. Collective."""
-    creates_graph, inputs = args[3], args[4]
+    creates_graph, inputs = arguments.create_graph, arguments.inputs
     owners = {node.crossing.owner for node in graph_nodes(roots) if hasattr(node, "crossing")}
     has_others = any(each.captured.has_others for each in owners)
     if creates_graph:
@@ -105,7 +94,7 @@ def _grad(engine: Callable[..., Any], args: Sequence[Any], roots: list[Any], cur
             return as_shared(means, gradients, current)
 
     selected = [index for index, each in enumerate(inputs) if is_local(each)]
-    return grad_with_averages(engine, args, selected, average)
+    return grad_with_averages(engine, arguments, selected, average)
 
 
 def _check_entrances(roots: list[Any], spans: Spans) -> bool:

@@ -11,13 +11,14 @@ node therefore has an empty output, its *token*, which the later nodes take as a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 
 from hora.core.ops import SequenceCounter
 from hora.process_sets import global_process_set
 from hora.torch.divided.division import Division
+from hora.torch.divided.scope import PassScope, running_passes
 from hora.torch.parts.averages import Averages, Gradients, Like
 from hora.torch.parts.results import BatchResults, Select
 from hora.torch.parts.rows import gather_rows
@@ -47,7 +48,7 @@ class Owner:
         return self._count
 
 
-class Pass:
+class Pass(PassScope):
     """What the crossings of one backward pass share.
 
     Attributes:
@@ -56,9 +57,10 @@ class Pass:
         tokens: With ``create_graph=True``, those of the crossings that have run or been created.
     """
 
-    def __init__(self, derivatives: Owner | None = None) -> None:
+    def __init__(self) -> None:
+        super().__init__()
         self.owners: set[Owner] = set()
-        self.derivatives = derivatives
+        self.derivatives: Owner | None = None
         self.tokens: list[torch.Tensor] = []
 
     def record(
@@ -68,9 +70,6 @@ class Pass:
         outputs, token = crossing.attach(values, sources, self.tokens)
         self.tokens.append(token)
         return outputs
-
-
-passes: list[Pass] = []  # the running ones
 
 
 class Crossing:
@@ -123,7 +122,7 @@ class _Node(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor | None) -> tuple[torch.Tensor | None, ...]:
         crossing = ctx.crossing
-        current = passes[-1] if passes else Pass()
+        current = cast("Pass", running_passes[-1]) if running_passes else Pass()
         current.owners.add(crossing.owner)
         if current.derivatives is not None:
             current.tokens += ctx.saved_tensors

@@ -73,11 +73,17 @@ class _Thread(threading.local):
         self.spans = Spans()
 
 
-class PassScope(NamedTuple):
-    """The calls to which the nodes of a running backward pass may belong."""
+class PassScope:
+    """The calls to which the nodes of a backward pass may belong. The calling thread starts it.
 
-    spans: Spans  # of the thread that has started the pass
-    enclosing: Span | None  # set if the whole pass is inside a call
+    Attributes:
+        spans: Those of that thread.
+        enclosing: Set if the whole pass is inside a call.
+    """
+
+    def __init__(self) -> None:
+        self.spans = this_thread.spans
+        self.enclosing = enclosing_span()
 
 
 this_thread = _Thread()
@@ -95,8 +101,8 @@ def enclosing_span() -> Span | None:
         return this_thread.call.span  # type: ignore[no-any-return]
     if not running_passes or (node := torch._C._current_autograd_node()) is None:
         return None
-    spans, enclosing = running_passes[-1]
-    return enclosing or spans.find(node)
+    innermost = running_passes[-1]
+    return innermost.enclosing or innermost.spans.find(node)
 
 
 def running_call() -> RunningCall | None:

@@ -23,8 +23,7 @@ from hora.torch.optimizer.no_sync import parameters_in_no_sync
 from hora.torch.parts.averages import Averages, Gradients, Like, grad_with_averages, nodes_of
 from hora.torch.parts.part import Part
 from hora.torch.parts.results import Select
-from hora.torch_patches.backward_calls import patch_backward
-from hora.torch_patches.dynamo import never_compile
+from hora.torch_patches.backward_calls import Engine, EngineCall, Layer, patch_backward
 
 
 class BatchGradient(NamedTuple):
@@ -62,21 +61,20 @@ class BatchGradient(NamedTuple):
         outputs = differentiable(forward, sources)
         if is_shared and outputs[0].grad_fn is not None:
             outputs[0].grad_fn.batch_gradient = self  # type: ignore[attr-defined]
-            patch_backward(_run_backward)
+            patch_backward(Layer.LOADER, _run_backward)
         return outputs
 
 
-@never_compile
-def _run_backward(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _run_backward(engine: Engine, arguments: EngineCall) -> Any:
     """Averages the results of ``torch.autograd.grad`` for parameters, if it passes a call."""
-    if kwargs.get("accumulate_grad"):
-        return engine(*args, **kwargs)
-    roots, inputs = args[0], args[-2]
+    if arguments.accumulate_grad:
+        return engine(arguments)
+    roots, inputs = arguments.tensors, arguments.inputs
     leaves = [i for i, x in enumerate(inputs) if isinstance(x, torch.Tensor) and x.is_leaf]
     nodes = graph_nodes(nodes_of(roots)) if leaves else ()
     calls: list[BatchGradient] = [x.batch_gradient for x in nodes if hasattr(x, "batch_gradient")]
     if not calls:
-        return engine(*args, **kwargs)
+        return engine(arguments)
     owners = {key: each for each in calls for key in each.parameters()}
     local = parameters_in_no_sync()
     selected = [
@@ -91,7 +89,7 @@ def _run_backward(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         name, process_set = "wrap_loader.autograd.grad", calls[0].process_set
         return Averages(name, process_set, gradients, likes, weights).wait()
 
-    return grad_with_averages(engine, args, selected, average)
+    return grad_with_averages(engine, arguments, selected, average)
 
 
 def _reject_higher_derivatives(call: str) -> None:

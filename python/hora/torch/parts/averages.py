@@ -18,6 +18,7 @@ from hora.torch.operations.allreduces import Sum
 from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.submission import start_group_in_place
 from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch_patches.backward_calls import Engine, EngineCall
 
 Gradients = Sequence[torch.Tensor | None]
 
@@ -94,25 +95,24 @@ def _operand(gradient: torch.Tensor | None, like: Like, weight: float) -> torch.
 
 
 def grad_with_averages(
-    engine: Callable[..., Any],
-    arguments: Sequence[Any],
+    engine: Engine,
+    arguments: EngineCall,
     selected: Sequence[int],
     average: Callable[[Gradients, list[Like]], Gradients],
 ) -> tuple[torch.Tensor | None, ...]:
     """Runs ``torch.autograd.grad``, and averages the results for the ``selected`` inputs.
 
-    ``arguments`` are the positional ones of autograd's engine. Collective.
+    Collective.
     """
-    *others, inputs, allows_unused = arguments
     # Only the average shows whether an input is unused, because another rank may have used it.
-    results = list(engine(*others, inputs, True, accumulate_grad=False))
+    results = list(engine(arguments._replace(allow_unreachable=True)))
     if selected:
-        likes = [Like.of(inputs[each]) for each in selected]
+        likes = [Like.of(arguments.inputs[each]) for each in selected]
         averages = average([results[each] for each in selected], likes)
         for index, result in zip(selected, averages, strict=True):
             results[index] = result
     for index, result in enumerate(results):
-        if result is None and not allows_unused:
+        if result is None and not arguments.allow_unreachable:
             raise RuntimeError(
                 f"The differentiated Tensor at index {index} appears to not have been used in the "
                 "graph. Set allow_unused=True if this is the desired behavior."

@@ -35,7 +35,7 @@ def patch_c10d_functions(_):
 
 c10d = torch.distributed.distributed_c10d
 INSTALLERS = {
-    "backward_calls": lambda x: x.patch_backward(lambda engine, *args, **kwargs: None),
+    "backward_calls": lambda x: x.patch_backward(x.Layer.OPTIMIZER, unused),
     "ddp_compression": lambda x: x.patch_ddp_compression(unused),
     "ddp_logger": lambda x: x.patch_ddp_logger(unused),
     "elastic_ddp": patch_elastic_ddp,

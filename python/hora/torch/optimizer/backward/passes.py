@@ -36,7 +36,7 @@ from hora.torch.optimizer.reducer.access_watch import is_in_backward
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.votes import Place, Vote
 from hora.torch.optimizer.synchronizer import Synchronizer
-from hora.torch_patches.backward_calls import patch_backward
+from hora.torch_patches.backward_calls import Engine, EngineCall, Layer, patch_backward
 from hora.torch_patches.dynamo import never_compile
 
 _REPORT_AFTER_S = 10.0  # as for a stall warning
@@ -54,20 +54,19 @@ _running: dict[int, _Call] = {}  # by the thread that has called backward()
 _threads: weakref.WeakKeyDictionary[BackwardPasses, int] = weakref.WeakKeyDictionary()
 
 
-@never_compile
-def _run_backward(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    if not (_threads and kwargs.get("accumulate_grad")):  # autograd.grad() accumulates nothing
-        return engine(*args, **kwargs)
+def _run_backward(engine: Engine, arguments: EngineCall) -> Any:
+    if not (_threads and arguments.accumulate_grad):  # autograd.grad() accumulates nothing
+        return engine(arguments)
     thread = threading.get_ident()
     if thread in _running or (_running and is_in_backward()):
         _begin_nested([_running[thread]] if thread in _running else list(_running.values()))
-        return engine(*args, **kwargs)
+        return engine(arguments)
     candidates = _of_thread(thread)
     for each in candidates:
         each.before_pass()
     call = _running[thread] = _Call()
     try:
-        result = engine(*args, **kwargs)
+        result = engine(arguments)
     except Exception as error:
         _end_after_error(candidates, call.reached, error)
         for each in candidates:  # a new copy could exceed the memory
@@ -81,7 +80,7 @@ def _run_backward(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     finally:
         del _running[thread]
     _end(call.reached)
-    _record_empty_passes(candidates, call.reached, args[0] if args else ())
+    _record_empty_passes(candidates, call.reached, arguments.tensors)
     return result
 
 
@@ -125,7 +124,7 @@ class BackwardPasses:
             synchronizer.new_ids |= self.synchronizer.new_ids
         self.synchronizer = synchronizer
         self.reducer = synchronizer.reducer
-        patch_backward(_run_backward)
+        patch_backward(Layer.OPTIMIZER, _run_backward)
         _threads[self] = threading.get_ident()
 
     def detach(self) -> None:
