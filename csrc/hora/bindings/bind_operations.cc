@@ -62,10 +62,12 @@ std::optional<Started> Start(py::handle name, py::handle input, py::handle outpu
 
   std::string_view auto_name_tag;
   // As in Horovod, an empty name is the same as None.
-  if (const std::string_view text = name.is_none() ? "" : TextOf(name.ptr(), kind); !text.empty()) {
-    entry.request.name = text;
-  } else if (kind == OpKind::kJoin) {
+  const std::string_view text = name.is_none() ? "" : TextOf(name.ptr(), kind);
+  if (kind == OpKind::kJoin) {
     entry.request.name = kJoinName;
+    entry.request.params.call = text;  // the cause; see Joined
+  } else if (!text.empty()) {
+    entry.request.name = text;
   } else {
     auto_name_tag = "noname";
   }

@@ -174,11 +174,13 @@ void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, Tensor
   if (!status.ok()) {
     return actions_.reject.push_back({std::move(request.name), std::move(status), entry});
   }
+  const bool joins = request.params.kind == OpKind::kJoin;
+  std::string cause = joins ? std::move(request.params.call) : std::string();
   Normalize(request.params);
   const bool repeats = slot >= 0 && cache_.Matches(slot, request, position_.rank);
   // Record the slot even if a mismatch with other ranks forces a full request.
   pending_.Add(request, slot, now, entry);
-  if (request.params.kind == OpKind::kJoin) AddJoined(position_.rank);
+  if (joins) AddJoined({position_.rank, std::move(cause)});
   if (repeats) {
     status = CollectSlot(0, slot, sequence_);
   } else {
@@ -349,6 +351,12 @@ void Negotiator::Decide() {
     for (SubtreeRequest& request : table_.TakeRequests(max_batch_bytes_)) {
       Response response = hora::Decide(std::move(request), position_.size, global_ranks_);
       if (response.params.kind == OpKind::kJoin) response.params.root_rank = last_joined_;
+      if (!join_cause_.empty() && !response.absent.empty()) {
+        response.error =
+            Error(StatusCode::kMismatch, "{}: {}",
+                  OpText(response.params.kind, response.name, response.params.call), join_cause_);
+        response.first_dims.clear();
+      }
       agreement.responses.push_back(std::move(response));
     }
     agreement.last = arrivals_.Last();
@@ -423,6 +431,7 @@ Status Negotiator::Apply(Response response) {
   if (joins) {
     // The root agrees on a join last, so no operation follows it in its agreement.
     join_ended_at_ = sequence_;
+    join_cause_.clear();
     table_.EndJoin();
   } else if (!shared->absent.empty()) {
     // A response with absent ranks is not cached, because it will not repeat.

@@ -93,7 +93,7 @@ class Negotiator {
   // Submits an operation of this rank. The name must not be pending; the queue checks that. The
   // operation later appears, with `entry`, in `execute` or `reject`, unless `failure` is set. A
   // request that matches the cache is neither validated again nor copied. For `call_us`, see
-  // LastArrival.
+  // LastArrival. The `call` of a join is its cause; see Joined.
   void Submit(const Request& request, TimePoint now, TensorEntry* entry = nullptr,
               std::uint32_t call_us = 0);
 
@@ -164,7 +164,7 @@ class Negotiator {
   Status Apply(Response response);
   void CacheResponse(const SharedResponse& response);
 
-  void AddJoined(int rank);
+  void AddJoined(Joined joined);
   void RenewJoin();
 
   void RenewCalls(std::span<const ReadyOp> agreed);
@@ -210,6 +210,7 @@ class Negotiator {
   std::uint64_t sequence_ = 0;                    // agreements applied
   std::uint64_t join_ended_at_ = 0;               // sequence number of the last join
   int last_joined_ = -1;                          // root: the rank that joined last
+  std::string join_cause_;                        // root: the first cause of the pending join
   std::optional<Tuning> next_tuning_;             // root: for the next agreement
   TimePoint now_{};                               // time of the last event
   int closed_by_ = -1;

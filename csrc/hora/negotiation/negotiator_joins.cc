@@ -1,6 +1,7 @@
 // The negotiator's handling of join, which lets training continue without ranks that are out of
 // data. See readiness_table.h for the counting, and docs/concepts/negotiation.md for the protocol.
 #include <string>
+#include <utility>
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
@@ -18,20 +19,21 @@ void Negotiator::On(int child, Joined joined, TimePoint) {
                                  ToGlobalRank(joined.rank, global_ranks_),
                                  in_subtree ? "has already joined" : "is outside its subtree"));
   }
-  AddJoined(joined.rank);
+  AddJoined(std::move(joined));
 }
 
 // On each link, the Joined message precedes the first request that omits the rank. The join itself
 // is an ordinary request, which follows everything that the subtree has submitted.
-void Negotiator::AddJoined(int rank) {
+void Negotiator::AddJoined(Joined joined) {
   if (table_.joined().empty()) {
     for (const int slot : table_.open_slots().ranks()) table_.Expand(slot, cache_.at(slot));
   }
-  table_.AddJoined(rank);
+  table_.AddJoined(joined.rank);
   if (is_root()) {
-    last_joined_ = rank;
+    last_joined_ = joined.rank;
+    if (join_cause_.empty()) join_cause_ = std::move(joined.cause);
   } else {
-    ToParent(Joined{rank}, true);
+    ToParent(std::move(joined), true);
   }
 }
 

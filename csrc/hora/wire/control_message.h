@@ -92,6 +92,8 @@ struct StallSummary {
 // without that rank until all ranks have joined and the response to the join arrives.
 struct Joined {
   std::int32_t rank = 0;
+  // If not empty, the rank has joined after an error. Operations without it fail with this text.
+  std::string cause{};
 
   friend bool operator==(const Joined&, const Joined&) = default;
 };

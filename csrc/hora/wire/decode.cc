@@ -30,7 +30,7 @@ class Reader {
     return to;
   }
 
-  Joined Read(const wire::Joined& from) { return {Rank(from.rank(), "rank")}; }
+  Joined Read(const wire::Joined& from) { return {Rank(from.rank(), "rank"), Call(from.cause())}; }
 
   Agreement Read(const wire::Agreement& from) {
     Agreement to{.sequence = from.sequence(), .cached = Set(from.cached(), "cached")};

@@ -158,7 +158,7 @@ Offset<wire::Leave> Write(FlatBufferBuilder& to, const Leave& leave) {
 }
 
 Offset<wire::Joined> Write(FlatBufferBuilder& to, const Joined& joined) {
-  return wire::CreateJoined(to, joined.rank);
+  return wire::CreateJoined(to, joined.rank, Call(to, joined.cause));
 }
 
 Offset<wire::Abort> Write(FlatBufferBuilder& to, const Abort& abort) {

@@ -136,6 +136,35 @@ TEST(Join, OtherOperationsFailAndListJoinedRanks) {
   EXPECT_EQ(tree.outcome(0).executed, tree.outcome(1).executed);
 }
 
+TEST(Join, CauseFailsEveryOperationUntilAllRanksHaveJoined) {
+  for (int failed = 0; failed < 3; ++failed) {
+    NegotiatorTree tree(3);
+    const int first = (failed + 1) % 3;
+    const int second = (failed + 2) % 3;
+    Request with_cause = Join();
+    with_cause.params.call = "a rank has failed";
+    tree.Submit(first, Allreduce("g"));  // before the join
+    tree.Settle();
+    tree.Submit(failed, with_cause);
+    tree.Submit(second, Allreduce("g"));
+    tree.Settle();
+    ASSERT_EQ(tree.outcome(first).executed.size(), 1u);
+    EXPECT_EQ(tree.outcome(first).executed[0].error.code(), StatusCode::kMismatch);
+    EXPECT_EQ(tree.outcome(first).executed[0].error.message(), "allreduce 'g': a rank has failed");
+
+    tree.Submit(first, Join());
+    tree.Submit(second, Join());
+    tree.Settle();
+    tree.Submit(failed, Join());  // an ordinary join follows
+    tree.Submit(first, Allreduce("g"));
+    tree.Submit(second, Allreduce("g"));
+    tree.Settle();
+    ASSERT_EQ(tree.outcome(first).executed.size(), 3u);
+    EXPECT_TRUE(tree.outcome(first).executed[1].error.ok());
+    EXPECT_TRUE(tree.outcome(first).executed[2].error.ok());
+  }
+}
+
 // Another thread of the rank may submit after the join.
 TEST(Join, SubmissionAfterJoinParticipates) {
   NegotiatorTree tree(3);
