@@ -29,6 +29,10 @@ def save_atomically(path: str, write: Callable[[IO[bytes]], None]) -> None:
     if previous and (not stat.S_ISREG(previous.st_mode) or _is_link_to_descriptor(path)):
         with open(path, "wb") as file:
             return write(file)
+    # A rename ignores the file's permissions. The mount of an object store rejects an open without
+    # truncation, so that call only provides the error.
+    if previous and not os.access(path, os.W_OK, effective_ids=True):
+        os.close(os.open(path, os.O_WRONLY))
     try:
         temporary = _create_temporary(*os.path.split(path))
     except OSError as error:  # a file may be writable although its directory is not

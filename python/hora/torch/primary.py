@@ -52,9 +52,10 @@ def save_on_primary(
     leaves the previous checkpoint intact. An existing file keeps its mode. Unlike ``torch.save``,
     the rename replaces a symbolic link, and keeps the file to which the link has pointed.
 
-    A full disk, an exhausted quota or an I/O error raises ``OSError``. Only if the file system
-    cannot rename, or the directory is not writable, is the temporary file copied into the existing
-    one. If the rename or the copy fails, the temporary file is kept, and the error names it.
+    A write-protected file, a full disk, an exhausted quota or an I/O error raises ``OSError``. Only
+    if the file system cannot rename, or the directory is not writable, is the temporary file copied
+    into the existing one. If the rename or the copy fails, the temporary file is kept, and the
+    error names it.
 
     Only rank 0 should open a file for this call. Another rank that has opened one gets a warning,
     because it may have truncated what rank 0 has written.

@@ -79,8 +79,8 @@ def test_save_on_primary_raises_the_error_and_keeps_the_checkpoint(folder, save)
         if failure:
             failed.add(fault.call)
             assert path.read_bytes() == old, fault
-        else:  # Python's open ignores an error of fstat
-            assert "stat" in fault.call
+        else:  # Python's open ignores an error of fstat, and an open follows a failed access
+            assert "stat" in fault.call or "access" in fault.call
             torch.testing.assert_close(torch.load(path), NEW)
         assert (path.stat().st_mode & 0o777, path.stat().st_uid) == (0o600, 1), fault
         assert len(contents(folder)) == 1 + fault.call.startswith("rename"), fault

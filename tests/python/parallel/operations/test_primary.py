@@ -97,6 +97,24 @@ def test_save_keeps_the_mode_and_needs_no_call_that_torch_save_does_not(
     assert stat.S_IMODE(path.stat().st_mode) == 0o640
 
 
+def test_save_refuses_a_write_protected_file_as_torch_save_does(hvd, folder, monkeypatch):
+    monkeypatch.chdir(folder)
+    torch.save(1, path := Path("best.pt"))
+    path.chmod(0o444)
+    folder.chmod(0o777)
+    user = os.geteuid()
+    os.seteuid(user or 65534)  # root ignores permissions
+    try:
+        with pytest.raises((PermissionError, RuntimeError)):
+            torch.save(2, path)
+        if hvd.rank() == 0:
+            with pytest.raises(PermissionError, match=r"best\.pt"):
+                hvd.save_on_primary(2, path)
+    finally:
+        os.seteuid(user)
+    assert torch.load(path) == 1 and os.listdir() == ["best.pt"]
+
+
 def test_failed_write_in_place_keeps_the_complete_file(hvd, folder, monkeypatch):
     torch.save(1, path := folder / "model.pt")
     monkeypatch.setattr(os, "replace", failing(errno.EBUSY))
