@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -44,6 +44,7 @@ class Task:
         has_manual_steps: The reference has no optimizer, so the script's may never take a step.
         statistics: Those that each ``BatchNorm`` uses after the first step. The reference gets
             None, and measures them.
+        kept: The folders in which the script changes the real files.
     """
 
     command: list[str]
@@ -54,6 +55,7 @@ class Task:
     keeps_noise: bool = False
     has_manual_steps: bool = False
     statistics: dict[str, Statistics] | None = None
+    kept: Sequence[str] = ()
 
     @property
     def label(self) -> str:
@@ -70,7 +72,7 @@ def run(task: Task) -> Run:
     """
     with (
         tempfile.TemporaryDirectory(prefix="hora-verify-") as folder,
-        Tracer(Path(folder)) as tracer,
+        Tracer(Path(folder), task.kept) as tracer,
     ):
         Path(folder, "task").write_text(json.dumps(asdict(task)))  # may be too long for an argument
         worker = [sys.executable, "-m", "hora.cli.verify.worker", folder]
@@ -96,7 +98,7 @@ def run(task: Task) -> Run:
                 launcher.communicate()
                 raise
         processes = [records.read(Path(folder), rank) for rank in range(task.size)]
-    return Run(task.label, processes, describe_failure(processes, tail))
+    return Run(task.label, processes, describe_failure(processes, tail), tracer.discarded)
 
 
 def _read_output(lines: Iterable[str]) -> str:

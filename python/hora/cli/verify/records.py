@@ -212,11 +212,13 @@ class Run:
         label: The script and its number of processes, for messages.
         processes: By rank.
         failure: Why the run has failed, as the rest of a sentence that starts with the label.
+        discarded: The bytes of the new files in each folder that had many of them.
     """
 
     label: str
     processes: list[Process]
     failure: str = ""
+    discarded: dict[str, int] = field(default_factory=dict)
 
     @property
     def warnings(self) -> list[str]:

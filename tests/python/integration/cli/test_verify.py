@@ -262,16 +262,22 @@ def test_output_has_the_warnings_that_the_worker_has_not_caused(verify):
     assert "hora warned: wrap_loader: the batch size 2 is smaller" in output
 
 
-def test_cache_that_is_saved_before_the_first_step_stays_valid(verify, tmp_path):
-    cache = (
-        " import os, tempfile\n"
-        "-torch.save(data.tensors, name := tempfile.mkstemp(dir='.')[1])\n"
-        "-os.replace(name, 'cache.pt')\n"
-        " data.tensors = torch.load('cache.pt')\n"
+def test_download_remains_only_with_the_option_that_the_output_names(verify, tmp_path):
+    files = (
+        " import os\n"
+        " if not os.path.exists('data'):\n"
+        "     os.mkdir('data')\n"
+        "     torch.save(torch.zeros(3_000_000), 'data/archive')\n"
+        "     assert 'RANK' not in os.environ, 'the download is repeated'\n"
+        "-torch.save(data.tensors, 'cache.pt')\n"
     )
-    status, output = verify(edited(CLASSIFIER, " model = ", f"{cache} model = "))
-    assert status == 0, output
-    assert torch.load(tmp_path / "cache.pt")[0].shape == (42, 8)
+    diff = edited(CLASSIFIER, " model = ", f"{files} model = ")
+    status, output = verify(diff, "-np", "2", *WITH_ORIGINAL)
+    assert status == 2 and output.endswith("12 MB --keep data"), output
+    assert not contents(tmp_path)
+    status, output = verify(diff, "-np", "2", "--keep", "data", *WITH_ORIGINAL)
+    assert status == 0 and "--keep" not in output, output
+    assert list(contents(tmp_path)) == [tmp_path / "data/archive"]
 
 
 def test_output_names_another_learning_rate_and_the_lack_of_an_original(verify):

@@ -334,6 +334,8 @@ def test_script_gets_everything_after_its_name(separator, arguments):
     ("argv", "message"),
     [
         ([], "the script is missing"),
+        (["--keep", ".", __file__], "'.' contains the working directory"),
+        (["--keep", "data", "--keep=/", __file__], "'/' contains the working directory"),
         (["python", __file__], "'python' is not a file"),
         (["--original", "absent.py", __file__], "'absent.py' is not a file"),
         (["-np", "1", __file__], "at least 2"),

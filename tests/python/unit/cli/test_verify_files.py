@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import verify_file_operations as operations
@@ -25,9 +26,10 @@ def files(tmp_path):
     return tmp_path / "files"
 
 
-def run(files, *programs, is_traced=True):
+def run(files, *programs, is_traced=True, kept=(), inspect=lambda _: None):
     """Runs the programs one after another, in one run. Returns the result of the last one."""
-    with tempfile.TemporaryDirectory() as folder, Tracer(Path(folder)) as tracer:
+    kept = [files / each for each in kept]
+    with tempfile.TemporaryDirectory() as folder, Tracer(Path(folder), kept) as tracer:
         tracer.start()
         for program in programs:
             command = sys.executable, operations.__file__, program.__name__, *[folder] * is_traced
@@ -39,6 +41,7 @@ def run(files, *programs, is_traced=True):
                 check=False,
             )
     assert done.returncode == 0
+    inspect(tracer)
     assert not list(Path("/dev/shm").glob(f"{Path(folder).name}*"))
     return json.loads(done.stdout)
 
@@ -65,6 +68,7 @@ def assert_same_result_without_changes(files, program):
         operations.libraries,
         operations.raw_system_calls,
         operations.child_processes,
+        operations.linked_folder,
         operations.working_folder,
         operations.threads_and_signals,
         operations.exec_in_a_thread,
@@ -84,6 +88,28 @@ def test_random_operations_give_the_results_of_the_kernel(tmp_path):
     assert_same_result_without_changes(tmp_path, operations.random_operations)
 
 
+def test_programs_walk_deep_trees(tmp_path):
+    operations.populate_deep_trees(tmp_path)
+    before = {each: each.lstat().st_ctime_ns for each in tmp_path.rglob("*")}
+    result = run(tmp_path, operations.deep_trees)
+    assert {each: each.lstat().st_ctime_ns for each in tmp_path.rglob("*")} == before
+    assert result == run(tmp_path, operations.deep_trees, is_traced=False)
+
+
+def test_depth_of_a_tree_may_exceed_the_recursion_limit(tmp_path):
+    assert run(tmp_path, operations.tree_beyond_the_recursion_limit) == "new"
+    assert not list(tmp_path.iterdir())
+
+
+def test_sparse_file_of_a_terabyte_opens_for_writing(tmp_path):
+    with open(tmp_path / "sparse", "w+b", buffering=0) as file:
+        file.truncate(1 << 40)
+        for offset in 0, 1 << 30, 1 << 39:
+            os.pwrite(file.fileno(), b"old", offset)
+        assert run(tmp_path, operations.sparse_file) == [["old\0\0\0", "\0\0\0old"], 1 << 40]
+        assert file.read(3) == b"old"
+
+
 def test_files_in_shared_memory_do_not_change():
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         operations.populate(Path(folder))
@@ -95,30 +121,45 @@ def test_another_rank_reads_the_changed_file(files):
     assert run(files, operations.print_a_file) == "old out/model"
 
 
+def test_nothing_remains_without_a_kept_folder(files):
+    assert_same_result_without_changes(files, operations.download)
+
+
 @pytest.mark.parametrize("temporary", [None, "/dev/shm"], ids=["same", "other file system"])
-def test_only_new_files_from_before_the_training_remain(files, monkeypatch, temporary):
+@pytest.mark.parametrize("program", [operations.download, operations.replace_a_folder])
+def test_only_the_changes_in_kept_folders_remain(tmp_path, monkeypatch, program, temporary):
     monkeypatch.setattr(tempfile, "tempdir", temporary)
+    operations.populate(files := tmp_path / "files")
+    (files / "latest").unlink()  # its target is absolute
     before = operations.describe(files)
-    run(files, operations.download_and_train)
-    after = operations.describe(files)
-    assert {name: after.pop(name) for name in before} == before
-    assert list(after) == ["cache", "data"]
-    assert sorted(os.listdir(files / "data")) == ["link", "raw"]
-    assert os.listdir(files / "data/raw") == ["images"]
-    assert (files / "data/link").read_text() == "images"
+    subprocess.run(["cp", "-a", files, reference := tmp_path / "reference"], check=True)
+    result = run(files, program, kept=["data/raw", "a"])
+    assert result == run(reference, program, is_traced=False)
+    (reference / "data/index").unlink(missing_ok=True)
+    kept = {x: y for x, y in operations.describe(reference).items() if x in ("data", "a")}
+    assert operations.describe(files) == before | kept
 
 
-def test_incomplete_download_does_not_remain(files, monkeypatch, capsys):
-    moves = iter([shutil.move, shutil.move])
-
-    def move(*paths):
-        next(moves, lambda *_: os.close(-1))(*paths)
-
+def test_parent_of_a_kept_folder_that_is_never_created_does_not_remain(files):
     before = operations.describe(files)
-    monkeypatch.setattr(shutil, "move", move)
-    run(files, operations.download_and_train)
+    run(files, operations.download, kept=["data/other"])
     assert operations.describe(files) == before
-    assert "discarding the script's new files" in capsys.readouterr().err
+
+
+def test_file_cannot_be_moved_out_of_a_kept_folder(files):
+    with pytest.raises(ProtectionError, match=r"files/a/b out of .* --keep .*files/moved"):
+        run(files, operations.move_a_file_out_of_a, kept=["a"])
+    assert (files / "a/b").exists()
+    run(files, operations.move_a_file_out_of_a, kept=["a", "moved"])
+    assert (files / "moved").read_text() == "old a/b"
+
+
+def test_tracer_reports_the_large_new_files_that_it_discards(files, monkeypatch):
+    monkeypatch.chdir(files)
+    tracers = []
+    run(files, operations.create_large_files, inspect=tracers.append)
+    sizes = {"data": 12_000_000, "out": 20_000_000, "large": 20_000_000}
+    assert tracers[0].discarded == {str(files / name): size for name, size in sizes.items()}
 
 
 @pytest.mark.parametrize(
@@ -131,7 +172,7 @@ def test_incomplete_download_does_not_remain(files, monkeypatch, capsys):
     ids=["descriptor", "special file", "full disk"],
 )
 def test_run_stops_before_a_change_that_cannot_be_redirected(files, monkeypatch, program, message):
-    monkeypatch.setattr(shutil, "copyfile", lambda *_: Path("/dev/full").write_text("x"))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     before = snapshot(files)
     with pytest.raises(ProtectionError, match=message):
         run(files, program)

@@ -75,16 +75,11 @@ def shell(command):
     return subprocess.run(command, shell=True, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def start_training():
-    if sys.argv[2:]:
-        tracer.start_training(Path(sys.argv[2]))
-
-
 def random_operations():
     operations = [
         *[lambda x, y, mode=mode: write(x, mode, y) for mode in ("w", "a", "x", "r+")],
         *[os.rename] * 4,
-        lambda x, y: os.symlink(os.path.basename(y), x),
+        lambda x, y: os.symlink(Path(y).name + "/" * y.endswith("/"), x),
         lambda x, y: os.link(x, y, follow_symlinks=False),
         *[lambda x, _: os.mkdir(x)] * 3,
         lambda x, _: os.unlink(x),
@@ -94,6 +89,8 @@ def random_operations():
         lambda x, _: sorted(os.listdir(x)),
         lambda x, _: Path(x).read_text(),
         lambda x, _: stat.filemode(os.stat(f"{x}/../a").st_mode),
+        lambda x, _: stat.filemode(os.lstat(x).st_mode),
+        lambda x, _: os.utime(x, (1, 2), follow_symlinks=False),
     ]
     results = []
     for seed, folder in enumerate(sorted(os.listdir())):
@@ -102,6 +99,7 @@ def random_operations():
         os.unlink("hard")  # a copy has no other links
         for _ in range(40):
             paths = ["/".join(generator.choices("abcd", k=generator.randint(1, n))) for n in (3, 2)]
+            paths = [each + generator.choice([""] * 8 + ["/", "/."]) for each in paths]
             generator.shuffle(paths)
             index = generator.randrange(len(operations))
             results.append((seed, index, paths, outcome(operations[index], *paths)))
@@ -144,6 +142,44 @@ def child_processes():
         'printf "#!/bin/sh\\necho run" > tool; chmod +x tool; ./tool; cd ../../moved;'
         'basename "$(/bin/pwd -P)"; cd ..; tar cf - a | tar xf - -C empty; find . | sort'
     ), describe(".")
+
+
+def linked_folder():
+    return shell(
+        "set -e; touch -h b/b/; chown -R $(id -u) b/b/; chmod -R go-r b/b/.; cp -r b/b/. empty;"
+        "cp -r b/b/ copy; find b/b/ | sort"
+    ), describe(".")
+
+
+def populate_deep_trees(folder):
+    for name in ("removed", "changed", "searched", "repository"):
+        for branch in "ab":
+            path = folder / name
+            for _ in range(12):
+                (path := path / branch).mkdir(parents=True)
+                (path / "file").write_text(name)
+    git = "git -c user.name=test -c user.email=test@example.com"
+    shell(f"cd '{folder}/repository'; git init -q; git add .; {git} commit -q -m files")
+
+
+def deep_trees():
+    return shell(
+        "set -e; rm -rf removed; chmod -R go-r changed; find searched -name file -delete;"
+        "git clone -q repository clone; git -C clone status --short; rm -rf repository clone/.git"
+    ), describe(".")
+
+
+def tree_beyond_the_recursion_limit():
+    shell("mkdir -p " + "d/" * 1100)
+    write("d/" * 1100 + "file", "w")
+    return Path("d/" * 1100 + "file").read_text()
+
+
+def sparse_file():
+    with open("sparse", "r+b") as file:
+        file.write(b"new")
+        parts = [os.pread(file.fileno(), 6, each).decode() for each in (1 << 30, (1 << 39) - 3)]
+    return parts, os.stat("sparse").st_size
 
 
 def working_folder():
@@ -209,29 +245,39 @@ def permissions():
     return [outcome(write, each, "w") for each in ("c", "a/new", "b/a", "b/c")]
 
 
-def download_and_train():
+def download():
+    """Changes the folders data/raw and a, and other files."""
+    assert not os.path.exists("data")
     os.makedirs("data/raw")
-    os.mkdir("checkpoints")
-    os.makedirs("runs/1/code")
-    write("runs/1/code/config", "w")
     write("data/raw/images.part", "w", "images")
     os.rename("data/raw/images.part", "data/raw/images")
-    os.symlink("raw/images", "data/link")
-    for name in ("cache", "changed", "removed", "replaced", "mapped", "out/index", "out/model"):
+    os.symlink("images", "data/raw/link")
+    for name in ("cache", "data/index", "out/model", "a/b", "out/deep/new"):
         write(name, "w")
-    os.rename("a/b", "a/moved")
-    with open("log", "w") as log, open("mapped", "r+b") as file:
-        memory = mmap.mmap(file.fileno(), 0)
-        memory[:1] = b"1"
-        start_training()
-        memory[:1] = b"2"
-        log.write("step 1")
-    write("changed", "a")
-    os.unlink("removed")
-    write("checkpoints/1", "w", "trained")
-    os.rename("checkpoints/1", "replaced")
-    write("runs/1/late", "w")
-    start_training()  # as another rank does
+    os.rename("out/deep", "data/raw/extracted")
+    shutil.rmtree("a/a")
+    return outcome(os.rename, "b", "data/raw/extracted"), describe(".")
+
+
+def replace_a_folder():
+    write("new", "w")
+    before = sorted(os.listdir())
+    shutil.rmtree("a")
+    between = sorted(os.listdir())
+    os.rename("out", "a")
+    return before, between, describe(".")
+
+
+def move_a_file_out_of_a():
+    os.rename("a/b", "moved")
+
+
+def create_large_files():
+    os.makedirs("data/raw")
+    for name in ("data/raw/1", "data/2", "out/archive", "large", "c"):
+        write(name, "w")
+        os.truncate(name, 6_000_000 if name.startswith("data") else 20_000_000)
+    write("a/small", "w")
 
 
 def change_through_a_read_only_descriptor():

@@ -2,7 +2,8 @@
 
 The *store* is a temporary folder that mirrors the script's paths. It holds the files that the
 script has created or changed. It also holds an empty *placeholder* for an unchanged file that the
-script renames, removes or lists, so the kernel applies its usual rules to those operations.
+script renames, links, removes or lists, so the kernel applies its usual rules to those operations.
+A *kept* folder is not part of the overlay: the script changes its real files.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ import os
 import re
 import shutil
 import stat
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 _SHARED_MEMORY = "/dev/shm"
+_BLOCK_BYTES = 1 << 20
 _MAX_LINKS = 40  # as in Linux
 _PROCESS_LINK = re.compile(r"/proc/[^/]+(/task/\d+)?/(fd/\d+|cwd|root|exe)")
 _OWN_PROCESS = re.compile(r"^/proc/(thread-)?self")
@@ -31,8 +34,11 @@ class Overlay:
     with which the script's system call must fail, or ``ProtectionError``.
     """
 
-    def __init__(self, folder: str) -> None:
-        """Creates the store in ``folder``. The script can change the rest of that folder."""
+    def __init__(self, folder: str, kept: Sequence[str] = ()) -> None:
+        """Creates the store in ``folder``. The script can change the rest of that folder.
+
+        The folders in ``kept`` need not exist.
+        """
         folder = os.path.realpath(folder)
         self._store = os.path.join(folder, "files")
         # Shared memory must stay in memory, for example so that CUDA can pin it.
@@ -41,21 +47,25 @@ class Overlay:
         self._exempt = "/proc/", "/sys/", f"{folder}/"
         # The real file of each placeholder. With None, the store has the file, or it is removed.
         self._origins: dict[str, str | None] = {"/": "/"}
+        self._copied: set[str] = set()  # the origins whose placeholder has become their copy
         self._changed_folders: set[str] = set()
+        self._kept = tuple(f"{os.path.realpath(each)}/" for each in kept)
+        self._created_parents: list[str] = []  # of the kept folders
         os.mkdir(self._store)
 
     def close(self) -> None:
-        """Deletes the store.
+        """Deletes the store, and the new parents of a kept folder that does not exist.
 
         In a read-only folder, the cleanup of ``TemporaryDirectory`` may follow a symbolic link, and
         change the permissions of its target.
         """
         for store in (self._store, self._memory_store):
-            for parent, names, _ in os.walk(store):
-                for folder in (os.path.join(parent, name) for name in names):
-                    if not os.path.islink(folder):
-                        os.chmod(folder, stat.S_IRWXU)
-            shutil.rmtree(store, ignore_errors=True)
+            for path, is_folder in reversed(list(_walk(store))):
+                with suppress(OSError):
+                    (os.rmdir if is_folder else os.unlink)(path)
+        for path in reversed(self._created_parents):
+            with suppress(OSError):
+                os.rmdir(path)
 
     def stored(self, path: str) -> str:
         """Returns the location of a path in the store."""
@@ -71,14 +81,17 @@ class Overlay:
 
     def source(self, path: str) -> str:
         """Returns the real file that has the content of a path."""
-        if path in self._origins:
-            return self._origins[path] or self.stored(path)
-        folder, _, name = path.rpartition("/")
-        return f"{self.source(folder or '/').rstrip('/')}/{name}"
+        known = path
+        while known not in self._origins:
+            known = known.rpartition("/")[0] or "/"
+        origin = self._origins[known]
+        if origin is None or origin in self._copied:
+            origin = self.stored(known)
+        return path if origin == known else origin + path[len(known) :]
 
     def is_private(self, real: str) -> bool:
         """Returns whether the script may change a real file."""
-        return f"{real}/".startswith(self._stores + self._exempt)
+        return self._is_temporary(real) or self._is_kept(real)
 
     def resolve(self, start: str, path: str, follows: bool, thread: int) -> str:
         """Returns the absolute path without symbolic links, as a thread of the script sees it.
@@ -93,8 +106,8 @@ class Overlay:
         names, links = _reversed_names(self.visible(path)), 0
         while names:
             name = names.pop()
-            if name == "..":
-                current = os.path.dirname(current)
+            if name in (".", ".."):
+                current = current if name == "." else os.path.dirname(current)
                 continue
             child = f"{current.rstrip('/')}/{name}"
             target = self._target(child, bool(names), thread) if names or follows else None
@@ -140,7 +153,25 @@ class Overlay:
             return source
         if _mode(source):
             raise failure(errno.EEXIST)
+        if any(each.startswith(f"{source}/") for each in self._kept):
+            self._created_parents.append(source)
+            return source
         return self._change_name(path)
+
+    def link(self, old: str, new: str) -> bool:
+        """Links an unchanged regular file, or else returns False.
+
+        Both names keep the inode of the original until either changes. ``git clone`` checks that.
+        """
+        source = self.source(old)
+        if self.is_private(source) or not stat.S_ISREG(os.lstat(source).st_mode):
+            return False
+        if (target := self.create(new)) != self.stored(new):
+            raise failure(errno.EEXIST if _mode(target) else errno.EXDEV)
+        self._add_placeholder(old)
+        os.link(self.stored(old), target)
+        self._origins[new] = source
+        return True
 
     def write(self, path: str, truncates: bool = False) -> str:
         """Returns the real path for a call that may change the content of a file."""
@@ -174,6 +205,10 @@ class Overlay:
         """Removes a file, or an empty folder."""
         if self._is_exempt(path):
             raise failure(errno.EPERM)
+        if self._is_kept(source := self.source(path)):
+            (os.rmdir if is_folder else os.unlink)(source)
+            self._drop_placeholder(path)
+            return
         stored = self._change_name(path)
         if is_folder:
             self._add_children(path)
@@ -189,6 +224,9 @@ class Overlay:
             raise failure(errno.EEXIST)
         if old == new:
             return
+        if self._is_kept(self.source(old)) or self._is_kept(self.source(new)):
+            self._rename_kept(old, new)
+            return
         paths = self._change_name(old), self._change_name(new)
         self._add_children(new)
         os.rename(*paths)
@@ -202,16 +240,59 @@ class Overlay:
             self._changed_folders.update(new + each[len(old) :] for each in changed)
         origins[new], origins[old] = origins.get(old), None
 
-    def replaced_paths(self) -> set[str]:
-        """Returns the paths at which the script has changed, removed or moved an existing file."""
-        return {
-            path
-            for path, origin in self._origins.items()
-            if origin != path and (origin is not None or os.path.lexists(path))
-        }
+    def new_files(self) -> Iterator[tuple[str, int]]:
+        """Yields the path and the size of each new file. Call it after the run."""
+        for stored, is_folder in _walk(self._store):
+            if not is_folder and not os.path.lexists(path := self.visible(stored)):
+                with suppress(OSError):
+                    yield path, os.lstat(stored).st_size
 
     def _is_exempt(self, path: str) -> bool:
         return f"{path}/".startswith(self._exempt)
+
+    def _is_temporary(self, real: str) -> bool:
+        return f"{real}/".startswith(self._stores + self._exempt)
+
+    def _is_kept(self, real: str) -> bool:
+        return f"{real}/".startswith(self._kept) and not self._is_temporary(real)
+
+    def _rename_kept(self, old: str, new: str) -> None:
+        """Renames a file or a folder, if at least one of the paths is kept."""
+        source, target = self.source(old), self.source(new)
+        if not self._is_kept(target):
+            raise ProtectionError(
+                f"The script was about to move {old} out of a folder of --keep, and hora verify "
+                f"would then discard it. Also pass --keep {new}"
+            )
+        if self._is_kept(source):
+            os.rename(source, target)
+            self._drop_placeholder(old)
+        else:
+            stored = self._change_name(old)
+            self._copy_tree(old)
+            _move(stored, target)
+            for path in [each for each in self._origins if each.startswith(f"{old}/")]:
+                del self._origins[path]
+            self._origins[old] = None
+        self._drop_placeholder(new)
+
+    def _copy_tree(self, root: str) -> None:
+        """Replaces all placeholders of a file or a folder by copies."""
+        pending = [root]
+        while pending:
+            path = pending.pop()
+            mode = _mode(source := self.source(path))
+            if stat.S_ISDIR(mode):
+                self._add_children(path)
+                pending += [os.path.join(path, each) for each in os.listdir(self.stored(path))]
+            elif stat.S_ISREG(mode) and not self._is_temporary(source):
+                self._copy(path, has_content=True)
+
+    def _drop_placeholder(self, path: str) -> None:
+        """Removes the placeholder of a kept folder, which a listing of its parent has added."""
+        if self._origins.pop(path, None) is not None:
+            stored = self.stored(path)
+            (os.rmdir if stat.S_ISDIR(_mode(stored)) else os.unlink)(stored)
 
     def _change_name(self, path: str) -> str:
         """Prepares the creation, removal or renaming of a path. Returns its stored location."""
@@ -223,9 +304,15 @@ class Overlay:
 
     def _add_placeholder(self, path: str) -> None:
         """Makes the store responsible for a path, which need not exist."""
-        if path in self._origins or self.is_private(source := self.source(path)):
-            return
-        self._add_placeholder(os.path.dirname(path))
+        missing = []
+        while path not in self._origins and not self._is_temporary(self.source(path)):
+            missing.append(path)
+            path = os.path.dirname(path)
+        for each in reversed(missing):
+            self._create_placeholder(each)
+
+    def _create_placeholder(self, path: str) -> None:
+        source = self.source(path)
         mode, stored = _mode(source), self.stored(path)
         try:
             if path == _SHARED_MEMORY:
@@ -257,15 +344,13 @@ class Overlay:
         self._add_placeholder(path)
         try:
             if has_content:
-                if os.path.getsize(source) > shutil.disk_usage(stored).free:
-                    raise failure(errno.ENOSPC)
-                shutil.copyfile(source, stored)
+                _copy_data(source, stored)
         except OSError as error:
             raise self._cannot_copy(path, error) from None
         with suppress(OSError):  # not every file system has these attributes
             shutil.copystat(source, stored)
         os.chmod(stored, os.stat(stored).st_mode | stat.S_IWUSR * os.access(source, os.W_OK))
-        self._origins[path] = None
+        self._copied.add(source)
         return stored
 
     def _cannot_copy(self, path: str, error: OSError) -> ProtectionError:
@@ -287,7 +372,54 @@ def has_name(target: str) -> bool:
 
 
 def _reversed_names(path: str) -> list[str]:
-    return [name for name in reversed(path.split("/")) if name not in ("", ".")]
+    return [name for name in reversed(path.split("/")) if name]
+
+
+def _walk(root: str) -> Iterator[tuple[str, bool]]:
+    """Yields each path of a tree in the store after its parent, and whether it is a folder.
+
+    It makes the folders accessible. Unlike ``os.walk``, it does not recurse.
+    """
+    pending = [(root, True)]
+    while pending:
+        path, is_folder = pending.pop()
+        yield path, is_folder
+        if is_folder:
+            with suppress(OSError):
+                os.chmod(path, stat.S_IRWXU)
+                with os.scandir(path) as entries:
+                    pending += [(x.path, x.is_dir(follow_symlinks=False)) for x in entries]
+
+
+def _copy_data(source: str, target: str) -> None:
+    """Copies a file into an empty one. The holes of a sparse file need no time and no space."""
+    with open(source, "rb", buffering=0) as reader, open(target, "wb") as writer:
+        status = os.fstat(reader.fileno())
+        if min(status.st_size, status.st_blocks * 512) > shutil.disk_usage(target).free:
+            raise failure(errno.ENOSPC)
+        while True:
+            try:
+                writer.seek(reader.seek(writer.tell(), os.SEEK_DATA))
+            except OSError as error:
+                if error.errno != errno.ENXIO:  # no further data
+                    raise
+                break
+            start = writer.tell()
+            end = reader.seek(start, os.SEEK_HOLE)
+            if not writer.write(os.pread(reader.fileno(), min(end - start, _BLOCK_BYTES), start)):
+                break
+        writer.truncate(status.st_size)
+
+
+def _move(source: str, target: str) -> None:
+    """Works as ``os.rename``, also between file systems."""
+    temporary = os.path.join(os.path.dirname(target), f".hora-verify-{os.urandom(8).hex()}")
+    shutil.move(source, temporary)
+    try:
+        os.rename(temporary, target)
+    except OSError:
+        shutil.move(temporary, source)
+        raise
 
 
 def _mode(real: str) -> int:

@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import socket
+import stat
 import struct
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
 _UNIX_FAMILY = struct.pack("H", socket.AF_UNIX)
 _SOCKET_ADDRESS_BYTES = 110
+_NAME_CHANGES = Effect.RENAME, Effect.UNLINK, Effect.REMOVE_FOLDER
 _CREAT_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 
 # The new arguments by their index. The tracer replaces bytes by the address of a copy.
@@ -32,6 +34,7 @@ class _File(NamedTuple):
     argument: int  # the index of its path
     path: str  # as the overlay has resolved it
     original: str  # the absolute path that the unchanged call would use
+    is_parent: bool  # the call names it as ".." of a descriptor
 
 
 class Redirection:
@@ -41,6 +44,7 @@ class Redirection:
         self._overlay = overlay
         self._calls = {system_calls.number_of(x.numbers): x for x in system_calls.CALLS.values()}
         self._socket_folders: dict[tuple[int, int], int] = {}  # descriptors, by device and inode
+        self._seen_folders: dict[tuple[int, str], str] = {}  # see _as_seen
 
     def close(self) -> None:
         """Closes the descriptors that the addresses of sockets refer to."""
@@ -62,17 +66,20 @@ class Redirection:
         flags = _CREAT_FLAGS if call.effect is Effect.OPEN else 0
         if "f" in call.arguments:
             flags = ctypes.c_uint(stopped.arguments[call.arguments.index("f")]).value
-        files = self._files(stopped, call, flags)
-        if call.effect in (Effect.RENAME, Effect.UNLINK, Effect.REMOVE_FOLDER):
-            self._change_names(call.effect, [each.path for each in files], flags)
+        files = list(self._files(stopped, call, flags))
+        if call.effect in _NAME_CHANGES:
+            self._change_names(call.effect, files, flags)
+            return 0
+        if call.effect is Effect.LINK and len(files) == 2 and self._link(*files):
             return 0
         arguments: Arguments = {}
         for file in files:
-            effect = call.effect
-            if effect is Effect.LINK:
-                is_new = file.argument == call.arguments.rindex("p")
-                effect = Effect.CREATE if is_new else Effect.CHANGE_ATTRIBUTES
-            real = self._real_path(effect, file.path, flags) + "/" * file.original.endswith("/")
+            effect = _effect_on(call, file.argument)
+            if effect is Effect.OPEN and flags & os.O_CREAT and file.original.endswith("/"):
+                raise failure(errno.EISDIR)
+            real = self._real_path(effect, file.path, flags)
+            real = self._as_seen(stopped.thread, effect, file, real)
+            real += "/" * file.original.endswith("/")
             if real != file.original:
                 arguments[file.argument] = _encode(real)
         return arguments
@@ -88,7 +95,15 @@ class Redirection:
                 descriptor = ctypes.c_int(value).value
             elif letter == "p":
                 if path := _decode(stopped.read(value, PATH_MAX)) if value else "":
-                    yield self._file(stopped.thread, index, descriptor, path, follows)
+                    file = self._file(stopped.thread, index, descriptor, path, follows)
+                    effect = _effect_on(call, index)
+                    if call.effect is Effect.LINK and effect is not Effect.CREATE:
+                        os.lstat(self._overlay.source(file.path))  # before the new path can fail
+                    if path.endswith("/") and _is_lookup(effect, flags):
+                        # The slash follows a link, and requires a folder.
+                        folder = self._file(stopped.thread, index, descriptor, f"{path}.", True)
+                        file = file._replace(path=folder.path)
+                    yield file
                 elif call.effect in (Effect.CHANGE_ATTRIBUTES, Effect.LINK):
                     if descriptor == _AT_FDCWD and not flags & system_calls.AT_EMPTY_PATH:
                         raise failure(errno.ENOENT)
@@ -102,7 +117,25 @@ class Redirection:
         if not start.startswith("/"):
             raise failure(errno.ENOTDIR)
         resolved = self._overlay.resolve(start, path, follows, thread)
-        return _File(index, resolved, os.path.join(start, path))
+        is_parent = path == ".." and descriptor != _AT_FDCWD
+        return _File(index, resolved, os.path.join(start, path), is_parent)
+
+    def _as_seen(self, thread: int, effect: Effect, file: _File, real: str) -> str:
+        """Returns ``real``, or for ".." of a descriptor the folder that the thread has examined.
+
+        A folder gets another inode with its first change. In a deep tree, ``rm``, ``chmod`` and
+        ``find`` return to a folder through "..", and fail unless it still has the same inode.
+        """
+        key = thread, file.path
+        if effect is Effect.OPEN and file.is_parent:
+            seen = self._seen_folders.get(key)
+            return seen if seen == self._overlay.source(file.path) else real
+        if effect is Effect.READ and os.path.isdir(real):
+            self._seen_folders[key] = real
+        return real
+
+    def _link(self, old: _File, new: _File) -> bool:
+        return not new.original.endswith("/") and self._overlay.link(old.path, new.path)
 
     def _check_descriptor(self, thread: int, descriptor: int) -> None:
         real = _path_of(thread, descriptor)
@@ -138,14 +171,24 @@ class Redirection:
             return overlay.write(path, truncates=bool(flags & os.O_TRUNC))
         return overlay.read(path, may_list=True)
 
-    def _change_names(self, effect: Effect, paths: list[str], flags: int) -> None:
+    def _change_names(self, effect: Effect, files: list[_File], flags: int) -> None:
+        overlay, path = self._overlay, files[0].path
+        if effect is Effect.UNLINK and flags & system_calls.AT_REMOVEDIR:
+            effect = Effect.REMOVE_FOLDER
+        for file in files:
+            if (name := file.original.rstrip("/").rpartition("/")[2]) in (".", ".."):
+                of_rmdir = errno.EINVAL if name == "." else errno.ENOTEMPTY
+                errors = {Effect.RENAME: errno.EBUSY, Effect.UNLINK: errno.EISDIR}
+                raise failure(errors.get(effect, of_rmdir))
+        needs_folder = any(each.original.endswith("/") for each in files)
+        if needs_folder and not stat.S_ISDIR(os.lstat(overlay.source(path)).st_mode):
+            raise failure(errno.ENOTDIR)
         if effect is not Effect.RENAME:
-            is_folder = effect is Effect.REMOVE_FOLDER or bool(flags & system_calls.AT_REMOVEDIR)
-            self._overlay.remove(paths[0], is_folder)
+            overlay.remove(path, is_folder=effect is Effect.REMOVE_FOLDER)
         elif flags & ~_RENAME_NOREPLACE:
             raise failure(errno.EINVAL)  # as on other file systems that cannot exchange files
         else:
-            self._overlay.rename(paths[0], paths[1], replaces=not flags)
+            overlay.rename(path, files[1].path, replaces=not flags)
 
     def _get_folder(self, stopped: StoppedCall) -> Arguments | int:
         real = _path_of(stopped.thread, _AT_FDCWD)
@@ -178,6 +221,20 @@ class Redirection:
         if (key := (status.st_dev, status.st_ino)) not in self._socket_folders:
             self._socket_folders[key] = os.open(folder, os.O_PATH)
         return f"/proc/{os.getpid()}/fd/{self._socket_folders[key]}/{name}"
+
+
+def _effect_on(call: Call, argument: int) -> Effect:
+    """Returns what a call does with the path in one of its arguments."""
+    if call.effect is not Effect.LINK:
+        return call.effect
+    return Effect.CREATE if argument == call.arguments.rindex("p") else Effect.CHANGE_ATTRIBUTES
+
+
+def _is_lookup(effect: Effect, flags: int) -> bool:
+    """Returns whether a call needs the file itself, instead of its entry in a folder."""
+    if effect is Effect.OPEN:
+        return not flags & os.O_CREAT
+    return effect is not Effect.CREATE and effect not in _NAME_CHANGES
 
 
 def _follows(call: Call, flags: int) -> bool:

@@ -10,14 +10,13 @@ import platform
 import signal
 import socket
 import struct
-import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from hora.cli.verify.files import downloads, ptrace, seccomp, system_calls
+from hora.cli.verify.files import discarded, ptrace, seccomp, system_calls
 from hora.cli.verify.files.overlay import Overlay, ProtectionError
 from hora.cli.verify.files.ptrace import PATH_MAX, StoppedCall
 from hora.cli.verify.files.redirection import Arguments, Redirection
@@ -29,7 +28,7 @@ _EVENT_EXEC, _EVENT_SECCOMP, _EVENT_STOP = 4, 7, 128
 _RETURN_SIGNAL = signal.SIGTRAP | 0x80
 _OWN_TRACEES = 0x40000000 | 0x20000000  # __WALL | __WNOTHREAD
 _BUFFER_BYTES = 2 * PATH_MAX
-_ATTACH, _START_TRAINING, _DONE = b"a", b"t", b"d"
+_ATTACH, _DONE = b"a", b"d"
 _CANNOT_TRACE = (
     "hora verify protects your files with ptrace and seccomp, which failed: {}. Run it without a "
     "debugger, and with kernel.yama.ptrace_scope at most 1. In a container, add the capability "
@@ -44,25 +43,18 @@ def attach(folder: Path) -> None:
         ProtectionError: The system does not permit that.
     """
     try:
-        _send(folder, _ATTACH)
+        _request_tracing(folder)
         seccomp.install()
     except OSError as error:
         raise ProtectionError(_CANNOT_TRACE.format(error.strerror)) from None
 
 
-def start_training(folder: Path) -> None:
-    """Makes the ``Tracer`` of a folder discard all that any process writes from now on."""
-    _send(folder, _START_TRAINING)
-
-
-def _send(folder: Path, message: bytes) -> None:
+def _request_tracing(folder: Path) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(None)  # the script may have set a default
         connection.connect(_address(folder))
-        if message == _ATTACH:
-            with suppress(OSError):  # only Yama needs and knows it
-                ptrace.call_libc("prctl", _PR_SET_PTRACER, _peer(connection)[0], 0, 0, 0)
-        connection.sendall(message)
+        with suppress(OSError):  # only Yama needs and knows it
+            ptrace.call_libc("prctl", _PR_SET_PTRACER, _peer(connection)[0], 0, 0, 0)
+        connection.sendall(_ATTACH)
         if connection.recv(1) != _DONE:
             raise OSError(errno.EPERM, "the tracer has rejected the request")
 
@@ -81,21 +73,24 @@ class Tracer:
     """Owns the overlay of a run, and a thread for each process that has called ``attach``.
 
     The end of its context kills the remaining processes. If the context has not raised, it then
-    keeps the downloads, or raises the ``ProtectionError`` that has ended the run. The kernel kills
+    sets the attributes, or raises the ``ProtectionError`` that has ended the run. The kernel kills
     the processes if the tracer dies. No other thread may wait for a traced process, because
     ``waitpid`` would take that process's stops from the tracer.
+
+    Attributes:
+        discarded: The bytes of the new files in each folder that has many of them.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, kept: Sequence[str] = ()) -> None:
         if platform.machine() not in system_calls.MACHINES:
             raise ProtectionError(
                 f"hora verify cannot protect your files on {platform.machine()}. Run it on "
                 f"{' or '.join(system_calls.MACHINES)}"
             )
-        self._overlay = Overlay(os.fspath(folder))
+        self.discarded: dict[str, int] = {}
+        self._overlay = Overlay(os.fspath(folder), kept)
         self._redirection = Redirection(self._overlay)
         self._lock = threading.Lock()  # guards the overlay and the following fields
-        self._downloads: dict[str, bytes] | None = None
         self._tracees: set[int] = set()
         self._has_ended = False
         self._error: ProtectionError | None = None
@@ -120,17 +115,11 @@ class Tracer:
             if kind is None and self._error is not None:
                 raise self._error
             if kind is None:
-                self._keep_downloads()
+                self.discarded = discarded.large_folders(self._overlay.new_files())
         finally:
             self._listener.close()
             self._redirection.close()
             self._overlay.close()
-
-    def _keep_downloads(self) -> None:
-        try:
-            downloads.keep(self._overlay, self._downloads or {})
-        except OSError as error:
-            print(f"hora verify: discarding the script's new files: {error}", file=sys.stderr)
 
     def _start_thread(self, function: Callable[[], None]) -> None:
         def run() -> None:
@@ -173,10 +162,6 @@ class Tracer:
             message = connection.recv(1)
             if message == _ATTACH:
                 self._seize(_peer(connection)[0])
-            elif message == _START_TRAINING:
-                with self._lock:
-                    if self._downloads is None:
-                        self._downloads = downloads.find(self._overlay)
             connection.sendall(_DONE)
         if message == _ATTACH:
             self._trace()
