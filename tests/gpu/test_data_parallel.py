@@ -30,11 +30,13 @@ def next_call(hvd):
 
 @pytest.mark.depends_on_size
 @pytest.mark.depends_on_backend
+@pytest.mark.filterwarnings("ignore:data_parallel. every row")
 def test_random_programs_equal_one_process(hvd):
     for seed in range(16):
         divided_programs.check_seed(seed, "cuda")
     for seed in range(6):
         divided_programs.check_padded_seed(seed, "cuda")
+        divided_programs.check_seed_with_masks(seed, "cuda")
     next_call(hvd)
 
 
@@ -59,6 +61,31 @@ def test_step_waits_only_for_a_mask(hvd, simulator, options, reads):
     inputs = torch.ones(5, 1, device="cuda", requires_grad=True)
     waits = reads * count_waits(simulator, mask.tolist)
     assert [count_waits(simulator, step, mask, inputs) for _ in range(5)][2:] == [waits] * 3
+    next_call(hvd)
+
+
+def test_several_masks_and_their_labels_need_one_wait(hvd, simulator):
+    mask = (torch.arange(9) < torch.tensor([2, 9, 4, 1, 7])[:, None]).cuda()
+    labels = torch.where(mask.flip(0), 1, -100)
+    call = hvd.data_parallel(
+        lambda mask, ids, labels: ids.sum(1) + labels.clamp(min=0).sum(1),
+        mask=["mask", lambda mask, ids, labels: labels != -100],
+        padded=[["ids"], ["labels"]],
+    )
+    waits = [count_waits(simulator, call, mask, mask.long(), labels) for _ in range(5)]
+    assert waits[2:] == [count_waits(simulator, mask.tolist)] * 3
+    next_call(hvd)
+
+
+def test_cut_labels_raise_at_once_or_without_a_mask_on_the_gpu_in_the_next_call(hvd):
+    mask = torch.arange(9) < torch.tensor([2, 8, 4, 1])[:, None]
+    labels = torch.where(mask.flip(0), 1, -100).cuda()
+    call = hvd.data_parallel(lambda mask, labels: labels.amax(1), mask="mask", padded=["labels"])
+    with pytest.raises(hvd.UsageError, match="data_parallel: labels has both -100 and other"):
+        call(mask.cuda(), labels)
+    call(mask, labels)
+    with pytest.raises(hvd.UsageError, match="in an earlier call, labels has both -100 and other"):
+        next_call(hvd)
     next_call(hvd)
 
 

@@ -11,8 +11,9 @@ import torch
 from hora.errors import UsageError
 from hora.torch.divided.division import Division, Piece
 from hora.torch.divided.leaves import Leaf, Samples, describe, has_leaves
+from hora.torch.divided.masks import find_padding
 from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of
-from hora.torch.divided.padding import NO_PADDING, Padding, find_padding
+from hora.torch.divided.padding import NO_PADDING, Padding
 from hora.torch.parts.containers import Path, Step, flatten, replace
 
 _ROWS_REMEDY = (

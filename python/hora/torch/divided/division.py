@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
-from hora import _core
+from hora.torch.divided.costs import divide_by_cost, piece_cost
 from hora.torch.divided.padding import Mask
 from hora.torch.parts.part import Part, equal_sizes, part_of
 
@@ -32,13 +32,14 @@ class Division(NamedTuple):
     sizes: list[int]  # the number of rows of each rank
     pieces: list[Piece]  # of this rank
     order: list[int] | None = None  # the rows of all ranks, unless they are in the batch's order
+    strides: Sequence[int] = ()  # of the masks
 
     @property
     def load(self) -> float:
         """The cost of this rank's pieces."""
         if not self.pieces[0].widths:
             return len(self.part.keys)
-        return sum(_core.piece_cost(each.size, each.widths[0]) for each in self.pieces)
+        return sum(piece_cost(each.size, each.widths, self.strides) for each in self.pieces)
 
     def select(self, whole: Any, dim: int) -> Any:
         """Returns a copy of this rank's rows of a tensor, an array or a list."""
@@ -86,28 +87,39 @@ def divide_by_length(
 
     With ``may_split``, the only rank of a job gets two pieces if it has padding to remove.
     """
-    (mask,) = masks
-    lengths, width = mask.lengths, mask.width
-    order, runs = _core.divide_by_cost(lengths, shares, pieces)
-    ends = list(itertools.accumulate(size for _, size in runs))
-    sorted_lengths = [lengths[each] for each in order]
-    widths = [max(1, *sorted_lengths[y - x : y]) for (_, x), y in zip(runs, ends, strict=True)]
-    if len(set(widths)) == 1 and widths[0] < width:
-        # A result with one value per position is evident only if two pieces differ in width.
-        if len(runs) == 1 and len(order) > 1 and may_split:
-            runs, widths = [(runs[0][0], 1), (runs[0][0], len(order) - 1)], widths * 2
-        widths[0] = widths[0] + 1 if len(runs) > 1 else width
+    strides = [each.stride for each in masks]
+    order, runs = divide_by_cost([each.lengths for each in masks], strides, shares, pieces)
+    widths = [_widths(each, order, runs) for each in masks]
+    if may_split and len(runs) == 1 < len(order) and any(map(_hides_padding, masks, widths)):
+        runs, widths = [(runs[0][0], 1), (runs[0][0], len(order) - 1)], [x * 2 for x in widths]
+    for mask, each in zip(masks, widths, strict=True):
+        if _hides_padding(mask, each):
+            wider = min(each) + mask.stride if len(runs) > 1 else mask.width
+            each[each.index(max(each))] = min(wider, mask.width)
     sizes = [0] * len(shares)
     own = []
-    for (owner, size), piece_width in zip(runs, widths, strict=True):
+    for (owner, size), piece_widths in zip(runs, zip(*widths, strict=True), strict=True):
         if owner == rank:
-            own.append(Piece(sizes[rank], size, (piece_width,)))
+            own.append(Piece(sizes[rank], size, piece_widths))
         sizes[owner] += size
-    own = own or [Piece(0, 1, (widths[0],))]
+    own = own or [Piece(0, 1, tuple(each[0] for each in widths))]
     if order == list(range(len(order))):
-        return Division(part_of(range(len(order)), sizes, rank), sizes, own)
+        return Division(part_of(range(len(order)), sizes, rank), sizes, own, None, strides)
     part = part_of(order, sizes, rank)
-    return Division(part._replace(batch=range(len(order)), positions=part.keys), sizes, own, order)
+    part = part._replace(batch=range(len(order)), positions=part.keys)
+    return Division(part, sizes, own, order, strides)
+
+
+def _widths(mask: Mask, order: Sequence[int], runs: Sequence[tuple[int, int]]) -> list[int]:
+    """Returns each piece's width. Two positions remain, because a model may drop one."""
+    least = min(2 * mask.stride, mask.width)
+    lengths = map(mask.lengths.__getitem__, order)
+    return [max(least, *itertools.islice(lengths, size)) for _, size in runs]
+
+
+def _hides_padding(mask: Mask, widths: Sequence[int]) -> bool:
+    """Returns whether a result per position would have one shape, but not that of one process."""
+    return max(widths) < min(mask.width, min(widths) + mask.stride)
 
 
 def _proportional(total: int, shares: Sequence[float]) -> list[int]:

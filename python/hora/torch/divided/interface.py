@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, overload
 
 from torch import nn
@@ -13,7 +13,7 @@ from hora.errors import UsageError
 from hora.membership.detect import is_elastic
 from hora.torch.divided.call import Function, start_call
 from hora.torch.divided.module import DividedContainer, DividedModule
-from hora.torch.divided.options import Dims, Names, Options, Shares, Signature
+from hora.torch.divided.options import Dims, MaskSource, Names, Options, Shares, Signature
 from hora.torch_patches.dynamo import never_compile_frame
 
 __all__ = ["data_parallel"]
@@ -27,33 +27,36 @@ def data_parallel(
     *,
     in_dims: Dims = ...,
     out_dims: Dims = ...,
-    mask: str | Callable[..., Any] | None = ...,
+    mask: MaskSource | Sequence[MaskSource] | None = ...,
     padded: Names = ...,
     padded_results: Names | bool = ...,
     pieces: int | None = ...,
     shares: Shares | None = ...,
+    stride: int | Sequence[int] = ...,
 ) -> Divided: ...
 @overload
 def data_parallel(
     *,
     in_dims: Dims = ...,
     out_dims: Dims = ...,
-    mask: str | Callable[..., Any] | None = ...,
+    mask: MaskSource | Sequence[MaskSource] | None = ...,
     padded: Names = ...,
     padded_results: Names | bool = ...,
     pieces: int | None = ...,
     shares: Shares | None = ...,
+    stride: int | Sequence[int] = ...,
 ) -> Callable[[Divided], Divided]: ...
 def data_parallel(
     function: Any = None,
     *,
     in_dims: Dims = 0,
     out_dims: Dims = 0,
-    mask: str | Callable[..., Any] | None = None,
+    mask: MaskSource | Sequence[MaskSource] | None = None,
     padded: Names = (),
     padded_results: Names | bool = False,
     pieces: int | None = None,
     shares: Shares | None = None,
+    stride: int | Sequence[int] = 1,
 ) -> Any:
     """Returns a module or function whose call divides the rows of its arguments among the ranks.
 
@@ -84,29 +87,37 @@ def data_parallel(
         mask: The name of the argument that is nonzero for real positions, or a function of the
             arguments that returns such a mask of shape ``[rows, positions]`` or the rows' lengths.
             It states that padding does not change a row's result. hora then sorts the rows by
-            length, removes surplus padding on the right, and gives the ranks equal costs.
+            length, removes surplus padding on the right, and gives the ranks equal costs. A list
+            gives several masks, as for a source and a target. ``padded`` and ``padded_results``
+            then have one item for each mask, and a row's cost is the sum over the masks.
         padded: The names of the other arguments with one value per position. The positions are
             the first dimension besides the rows. A dict gives another dimension for each name.
         padded_results: The same for the results, which are padded again with zeros. A tuple's items
-            have their index as a name, and True names all results.
+            have their index as a name, and True names all results. A result may have one position
+            less than the mask. ``{"logits": {"dim": 1, "fill": -math.inf}}`` gives a dimension, a
+            fill value or both, and the name ``...`` stands for all other results.
         pieces: The most calls of the function on each rank, each with rows of similar lengths. By
             default, their cost decides on CPUs, and a GPU gets one piece.
         shares: The proportions of the ranks' parts, as one number per rank. ``"auto"`` derives them
             from each rank's own time in a training step, up to twice the equal share.
+        stride: The number of the mask's positions that make one position of the model, such as 320
+            audio samples for wav2vec2. It affects only the costs. A list has one for each mask.
 
     Raises:
         UsageError: An option is invalid. A call raises it if its arguments have different numbers
-            of rows, or if a result does not have the rows of its part.
+            of rows, if a result does not have the rows of its part, or if ``mask`` cuts labels.
         MismatchError: In a call, the ranks' arguments or persistent buffers differ.
     """
-    options = Options(in_dims, out_dims, mask, padded, padded_results, pieces, shares)
+    options = Options(
+        in_dims, out_dims, mask, padded, padded_results, pieces, shares, stride, set()
+    )
     options.check()
     if isinstance(shares, (list, tuple)) and is_elastic():
         script_warnings.warn(
             f"data_parallel: shares fits only {len(shares)} ranks, so this elastic job ends with "
             'an error if it shrinks or grows. Pass shares="auto"'
         )
-    rebuild = functools.partial(data_parallel, **options._asdict())
+    rebuild = functools.partial(data_parallel, **options.keywords())
     if function is None:
         return rebuild
     if not callable(function):

@@ -13,10 +13,30 @@ from hora.torch.parts.containers import Path
 
 # One dimension, None for no rows, or one of these for each item by position or by name.
 Dims = int | None | Sequence["Dims"] | Mapping[Any, "Dims"]
-# Names, or the dimension of the positions for each name.
-Names = str | Sequence[Any] | Mapping[Any, int]
+# Names, or the dimension of the positions for each name. Several masks have a list of these.
+Names = str | Sequence[Any] | Mapping[Any, Any]
+# The name of an argument, or a function of the arguments.
+MaskSource = str | Callable[..., Any]
 Shares = Sequence[float] | Literal["auto"]
 KEYWORD = -1  # the position of a keyword argument that is not a positional parameter
+_LIST_OF_MASKS = ". A list of these needs a list as mask"
+
+
+class MaskOptions(NamedTuple):
+    """The options of one mask."""
+
+    option: str  # by which messages refer to it, such as "mask[1]"
+    source: MaskSource
+    padded: Names
+    padded_results: Names | bool
+    stride: int
+
+
+class Positions(NamedTuple):
+    """What ``padded`` or ``padded_results`` says about one value."""
+
+    dim: int
+    fill: float = 0
 
 
 class Options(NamedTuple):
@@ -24,11 +44,33 @@ class Options(NamedTuple):
 
     in_dims: Dims
     out_dims: Dims
-    mask: str | Callable[..., Any] | None
+    mask: MaskSource | Sequence[MaskSource] | None
     padded: Names
     padded_results: Names | bool
     pieces: int | None
     shares: Shares | None
+    stride: int | Sequence[int]
+    warned: set[str]  # not an option: the masks about which a call has warned
+
+    def keywords(self) -> dict[str, Any]:
+        """Returns the keyword arguments that give these options."""
+        return {name: value for name, value in self._asdict().items() if name != "warned"}
+
+    def masks(self) -> list[MaskOptions]:
+        """Returns the options of each mask."""
+        mask = self.mask
+        if mask is None:
+            return []
+        if not isinstance(mask, (list, tuple)):
+            values: Any = mask, self.padded, self.padded_results, self.stride
+            return [MaskOptions("mask", *values)]
+        columns: list[Any] = [
+            self.padded or [()] * len(mask),
+            self.padded_results or [False] * len(mask),
+            [self.stride] * len(mask) if isinstance(self.stride, int) else self.stride,
+        ]
+        rows = enumerate(zip(mask, *columns, strict=True))
+        return [MaskOptions(f"mask[{index}]", *each) for index, each in rows]
 
     @property
     def may_have_pieces(self) -> bool:
@@ -39,24 +81,19 @@ class Options(NamedTuple):
         """Raises ``UsageError`` for an invalid option."""
         _check_dims("in_dims", self.in_dims)
         _check_dims("out_dims", self.out_dims)
-        if not (self.mask is None or isinstance(self.mask, str) or callable(self.mask)):
-            raise _invalid("mask", self.mask, "the name of an argument, or a function of them")
-        if not isinstance(self.padded, (str, Sequence, Mapping)):
-            raise _invalid("padded", self.padded, "a list of names")
-        if not isinstance(self.padded_results, (bool, str, Sequence, Mapping)):
-            raise _invalid("padded_results", self.padded_results, "a list of names, or True")
         if self.pieces is not None and not (_is_int(self.pieces) and self.pieces >= 1):
             raise _invalid("pieces", self.pieces, "an integer of at least 1")
-        if self.mask is None and (self.padded or self.padded_results or self.pieces):
+        if self.mask is None and (
+            self.padded or self.padded_results or self.pieces or self.stride != 1
+        ):
             raise UsageError(
-                "data_parallel: padded, padded_results and pieces need the lengths of the rows. "
-                'Also pass mask, as in mask="attention_mask"'
+                "data_parallel: padded, padded_results, pieces and stride need the lengths of the "
+                'rows. Also pass mask, as in mask="attention_mask"'
             )
-        if callable(self.mask) and not self.padded:
-            raise UsageError(
-                "data_parallel: mask is a function, so no argument is known to be padded. Name "
-                'those that are, as in padded=["input_ids"]'
-            )
+        if isinstance(self.mask, (list, tuple)):
+            _check_lists(self, len(self.mask))
+        for each in self.masks():
+            _check_mask(each)
         if not (self.shares is None or _are_shares(self.shares)):
             raise _invalid(
                 "shares", self.shares, '"auto", or a list of one positive number per rank'
@@ -89,14 +126,17 @@ def dim_of(option: str, dims: Dims, path: Path) -> int | None:
     return 0 if isinstance(dims, Mapping) else dims
 
 
-def position_dim_of(names: Names | bool, path: Path, row_dim: int) -> int | None:
-    """Returns the dimension of the positions if ``names`` has a step of ``path``, else None."""
+def positions_of(names: Names | bool, path: Path, row_dim: int) -> Positions | None:
+    """Returns the item of ``names`` for the first step of ``path`` that it has, or else None."""
     default = 1 if row_dim == 0 else 0
     if isinstance(names, bool):
-        return default if names else None
-    for step in path:
-        if step.key == names if isinstance(names, str) else step.key in names:
-            return names[step.key] if isinstance(names, Mapping) else default
+        return Positions(default) if names else None
+    for key in (*(step.key for step in path), ...):
+        if key == names if isinstance(names, str) else key in names:
+            item = names[key] if isinstance(names, Mapping) else default
+            if isinstance(item, Mapping):
+                return Positions(item.get("dim", default), item.get("fill", 0))
+            return None if item is None else Positions(item)
     return None
 
 
@@ -115,6 +155,68 @@ class Signature(NamedTuple):
             parameters = []
         positional = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
         return cls(positional, frozenset(each.name for each in parameters))
+
+
+def _check_lists(options: Options, masks: int) -> None:
+    """Checks that the options of a list of masks have one item for each."""
+    if not masks:
+        raise _invalid("mask", options.mask, "at least one mask, or None")
+    for option, value, kinds, example in (
+        ("padded", options.padded, (list, tuple, Mapping), '[["input_ids"], ["labels"]]'),
+        (
+            "padded_results",
+            options.padded_results,
+            (list, tuple, Mapping, bool),
+            '[[], ["logits"]]',
+        ),
+    ):
+        has_items = isinstance(value, (list, tuple)) and len(value) == masks
+        if value and not (has_items and all(isinstance(x, kinds) for x in value)):  # type: ignore[union-attr]
+            expected = f"one list of names for each of the {masks} items of mask, as in "
+            raise _invalid(option, value, f"{expected}{option}={example} for two masks")
+    stride = options.stride
+    if not (_is_int(stride) or (isinstance(stride, (list, tuple)) and len(stride) == masks)):
+        raise _invalid("stride", stride, f"one integer for each of the {masks} items of mask")
+
+
+def _check_mask(mask: MaskOptions) -> None:
+    index = mask.option.removeprefix("mask")
+    if not (isinstance(mask.source, str) or callable(mask.source)):
+        raise _invalid(mask.option, mask.source, "the name of an argument, or a function of them")
+    if not _are_names(mask.padded, _is_dim):
+        expected = "a list of names, or a dict with the dimension of the positions for each name"
+        raise _invalid(f"padded{index}", mask.padded, expected + _LIST_OF_MASKS)
+    results = mask.padded_results
+    if not (isinstance(results, bool) or _are_names(results, _is_result_item)):
+        expected = (
+            "a list of names, True, or a dict with a dimension or a fill value for each name, as "
+            'in {"states": 2, "logits": {"dim": 1, "fill": -math.inf}}'
+        )
+        raise _invalid(f"padded_results{index}", results, expected + _LIST_OF_MASKS)
+    if not (_is_int(mask.stride) and mask.stride >= 1):
+        raise _invalid(f"stride{index}", mask.stride, "an integer of at least 1")
+    if callable(mask.source) and not mask.padded:
+        raise UsageError(
+            f"data_parallel: {mask.option} is a function, so no argument is known to be padded. "
+            f'Name those that are, as in padded{index}=["input_ids"]'
+        )
+
+
+def _are_names(names: object, is_item: Callable[[Any], bool]) -> bool:
+    if isinstance(names, Mapping):
+        return all(map(is_item, names.values()))
+    return isinstance(names, Sequence) and not any(isinstance(x, (list, Mapping)) for x in names)
+
+
+def _is_dim(item: object) -> bool:
+    return item is None or isinstance(item, numbers.Integral)
+
+
+def _is_result_item(item: object) -> bool:
+    if not isinstance(item, Mapping):
+        return _is_dim(item)
+    has_numbers = _is_int(item.get("dim", 0)) and isinstance(item.get("fill", 0), numbers.Real)
+    return has_numbers and set(item) <= {"dim", "fill"}
 
 
 def _check_dims(option: str, dims: Any) -> None:

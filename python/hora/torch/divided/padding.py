@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ from torch.nn import functional
 
 from hora.errors import UsageError
 from hora.torch.divided.leaves import ARRAYS, Leaf, describe
-from hora.torch.divided.options import Names, Options, Signature, position_dim_of
+from hora.torch.divided.options import MaskOptions, Positions, positions_of
 from hora.torch.parts.containers import Path, path_text
 
 
@@ -20,10 +21,15 @@ class Mask(NamedTuple):
 
     name: str  # by which messages refer to it
     values: torch.Tensor  # of shape [rows, positions], or the lengths
-    lengths: list[int]  # of each row, up to its last real position
+    lengths: list[int]  # the positions of each row that must remain
     width: int  # the number of positions
     position_dims: dict[Path, int]  # of the padded arguments
-    results: Names | bool
+    options: MaskOptions
+
+    @property
+    def stride(self) -> int:
+        """The number of positions that make one position of the model."""
+        return self.options.stride
 
     def real_positions(self) -> torch.Tensor:
         """Returns a matrix ``[rows, width]`` on the CPU that is false for padding."""
@@ -65,137 +71,85 @@ class Padding(NamedTuple):
     def pad_result(self, path: Path, row_dim: int, value: Any, widths: Sequence[int]) -> Any:
         """Returns a piece's result, with the positions of the batch if it is a padded result."""
         for mask, width in zip(self.masks, widths, strict=True):
-            dim = position_dim_of(mask.results, path, row_dim)
-            if dim is not None:
-                _check_result(path, value, dim, width)
-                value = _pad(value, dim, mask.width - width)
+            if positions := positions_of(mask.options.padded_results, path, row_dim):
+                _check_result(path, value, positions, width)
+                value = _pad(value, positions, mask.width - width)
         return value
 
     def real_positions_of_result(
         self, path: Path, row_dim: int, shape: Sequence[int]
     ) -> dict[int, torch.Tensor]:
-        """Returns a matrix like ``Mask.real_positions`` for each padded dimension of a result."""
-        dims = ((position_dim_of(mask.results, path, row_dim), mask) for mask in self.masks)
-        return {
-            dim: mask.real_positions()
-            for dim, mask in dims
-            if dim is not None and -len(shape) <= dim < len(shape)
-        }
+        """Returns a matrix like ``Mask.real_positions`` for each padded dimension of a result.
+
+        ``shape`` is that for the whole batch. In a result with one position less, a value belongs
+        to a position and the next one, and is real if both are.
+        """
+        found = {}
+        for mask in self.masks:
+            positions = positions_of(mask.options.padded_results, path, row_dim)
+            if positions and -len(shape) <= positions.dim < len(shape):
+                real = mask.real_positions()
+                is_shifted = shape[positions.dim] == mask.width - 1
+                found[positions.dim] = real[:, 1:] & real[:, :-1] if is_shifted else real
+        return found
+
+    def shape_remedy(self, path: Path, row_dim: int) -> str:
+        """Returns the remedy for a result whose shape differs between the pieces."""
+        inside = "use it inside a function with the decorator @hvd.data_parallel"
+        if any(positions_of(x.options.padded_results, path, row_dim) for x in self.masks):
+            return (
+                "padded_results names it, but it has other shapes even with its padding. If it "
+                f"does not have one value per position, do not name it. Otherwise {inside}"
+            )
+        names = f"[{path[-1].key!r}]" if path else "True"
+        if self.masks[0].options.option == "mask":
+            remedy = f"pass padded_results={names}"
+        else:
+            remedy = f"pass padded_results with one item per mask, and {names} for its mask"
+        return f"If it has one value per position, or one less, {remedy}. Otherwise {inside}"
 
 
 NO_PADDING = Padding(())
 
 
-def find_padding(
-    options: Options,
-    signature: Signature,
-    leaves: Sequence[Leaf],
-    arguments: tuple[tuple[Any, ...], dict[str, Any]],
-    total: int,
-) -> Padding:
-    """Reads the masks of a call with ``total`` rows, except those that the call omits."""
-    option = options.mask
-    assert option is not None
-    dims: dict[Path, int] = {}
-    if isinstance(option, str):
-        if (leaf := _mask_leaf(option, signature, leaves)) is None:
-            return NO_PADDING
-        name, values = leaf.name, torch.as_tensor(leaf.value).movedim(leaf.dim or 0, 0)
-        if values.ndim == 2:
-            dims[leaf.path] = 1 - (leaf.dim or 0)
-    else:
-        name, values = "the result of mask", torch.as_tensor(option(*arguments[0], **arguments[1]))
-    _check_mask(name, values, total)
-    width = _find_padded(options.padded, leaves, name, values, dims)
-    if not width:
-        return NO_PADDING
-    lengths = _lengths(name, values, width)
-    return Padding([Mask(name, values, lengths, width, dims, options.padded_results)])
-
-
-def _mask_leaf(name: str, signature: Signature, leaves: Sequence[Leaf]) -> Leaf | None:
-    """Returns None if the call omits the mask."""
-    found = [each for each in leaves if each.path[-1].key == name]
-    if not found and name not in signature.names:
-        names = ", ".join(each.name for each in leaves)
-        raise UsageError(
-            f"data_parallel: mask={name!r} is neither a parameter nor a key in the arguments, "
-            f"which are: {names}. Pass one of these names, or a function of the arguments"
-        )
-    if len(found) > 1:
-        raise UsageError(
-            f"data_parallel: mask={name!r} names both {found[0].name} and {found[1].name}. "
-            "Divide the call for each of them, or pass a function that returns one mask"
-        )
-    if found and found[0].dim is None and found[0].value is not None:
-        raise UsageError(
-            f"data_parallel: the mask {found[0].name} is {describe(found[0].value)}, and is "
-            "not divided. Pass a tensor with one row per sample, or a function as mask"
-        )
-    return found[0] if found and found[0].dim is not None else None
-
-
-def _check_mask(name: str, values: torch.Tensor, total: int) -> None:
-    is_lengths = values.ndim == 1 and not (values.is_floating_point() or values.dtype is torch.bool)
-    if not (values.ndim == 2 or is_lengths) or len(values) != total:
-        raise UsageError(
-            f"data_parallel: {name} is {describe(values)}. For {total} rows, a mask has the "
-            f"shape [{total}, positions] and is nonzero for real positions, or has {total} "
-            "lengths"
-        )
-
-
-def _find_padded(
-    padded: Names, leaves: Sequence[Leaf], source: str, values: torch.Tensor, dims: dict[Path, int]
-) -> int:
-    """Adds the padded arguments of a mask to ``dims``, and returns their number of positions."""
-    width = values.shape[1] if values.ndim == 2 else None
-    for leaf in leaves:
-        if leaf.value is None:
-            continue
-        dim = position_dim_of(padded, leaf.path, leaf.dim or 0)
-        if dim is None:
-            continue
-        shape = leaf.value.shape if isinstance(leaf.value, ARRAYS) else ()
-        is_valid = leaf.dim is not None and -len(shape) <= dim < len(shape)
-        if is_valid and width is None:
-            width, source = shape[dim], leaf.name
-        if not is_valid or dim % len(shape) == leaf.dim or shape[dim] != width:
-            raise UsageError(
-                f"data_parallel: padded names {leaf.name}, which is {describe(leaf.value)}, "
-                f"but must have rows, and in dimension {dim} the {width} positions of "
-                f"{source}. Remove it from padded, or give its dimension, as in "
-                f"padded={{{leaf.path[-1].key!r}: 2}}"
-            )
-        dims[leaf.path] = dim % len(shape)
-    return width or 0
-
-
-def _lengths(name: str, values: torch.Tensor, width: int) -> list[int]:
-    if values.ndim == 2:
-        values = (values.ne(0) * torch.arange(1, width + 1, device=values.device)).amax(1)
-    lengths: list[int] = values.tolist()
-    if min(lengths) < 0 or max(lengths) > width:
-        raise UsageError(
-            f"data_parallel: {name} has lengths from {min(lengths)} to {max(lengths)}, but the "
-            f"padded arguments have {width} positions. Count the lengths in these positions"
-        )
-    return lengths
-
-
-def _check_result(path: Path, value: Any, dim: int, width: int) -> None:
-    if not -value.ndim <= dim < value.ndim or value.shape[dim] != width:
+def _check_result(path: Path, value: Any, positions: Positions, width: int) -> None:
+    dim, fill = positions
+    if not -value.ndim <= dim < value.ndim or value.shape[dim] not in (width, width - 1):
         raise UsageError(
             f"data_parallel: padded_results names {path_text('result', path)}, which is "
             f"{describe(value)} for arguments with {width} positions, so its dimension {dim} does "
-            "not have one value per position. Remove it from padded_results, or give its dimension "
-            "in a dict"
+            "not have one value per position, nor one less. Remove it from padded_results, or give "
+            f'its dimension in a dict. A fill value has the form {{name: {{"fill": -100}}}}'
+        )
+    if fill and not _can_hold(value, fill):
+        raise UsageError(
+            f"data_parallel: padded_results has the fill value {fill} for "
+            f"{path_text('result', path)}, which is {describe(value)}. Pass a value of that type"
         )
 
 
-def _pad(value: Any, dim: int, count: int) -> Any:
+def _can_hold(value: Any, number: float) -> bool:
+    """Returns whether the type of a tensor or an array has a number, apart from rounding."""
+    library: Any
+    if isinstance(value, torch.Tensor):
+        library, is_float = torch, value.is_floating_point() or value.is_complex()
+        is_bool = value.dtype is torch.bool
+    elif value.dtype.kind in "biufc":
+        library, is_float, is_bool = numpy, value.dtype.kind in "fc", value.dtype.kind == "b"
+    else:
+        return True
+    if is_bool:
+        return number == 1
+    if is_float:
+        return not math.isfinite(number) or abs(number) <= float(library.finfo(value.dtype).max)
+    limits = library.iinfo(value.dtype)
+    return bool(limits.min <= number <= limits.max) and number == int(number)
+
+
+def _pad(value: Any, positions: Positions, count: int) -> Any:
     amounts = [(0, 0)] * value.ndim
-    amounts[dim] = 0, count
+    amounts[positions.dim] = 0, count
     if isinstance(value, numpy.ndarray):
-        return numpy.pad(value, amounts)
-    return functional.pad(value, [each for pair in reversed(amounts) for each in pair])
+        return numpy.pad(value, amounts, constant_values=positions.fill)
+    flat = [each for pair in reversed(amounts) for each in pair]
+    return functional.pad(value, flat, value=positions.fill)

@@ -195,7 +195,7 @@ class _Rows(Result):
     def __init__(self, context: Context, path: Path, values: Sequence[Any], dim: int) -> None:
         self._context, self._dim = context, dim
         self._name = path_text("result", path)
-        self._key = path[-1].key if path else None
+        self._path = path
         if context.padding.masks:
             pairs = zip(values, context.division.pieces, strict=True)
             values = [context.padding.pad_result(path, dim, x, piece.widths) for x, piece in pairs]
@@ -223,11 +223,9 @@ class _Rows(Result):
 
     def joined(self, received: Received) -> Any:
         if not self._are_alike(received.digests):
-            names = "True" if self._key is None else f"[{self._key!r}]"
             return Unjoined(
                 f"data_parallel: the shape of {self._name} depends on the padding, which mask "
-                f"removes. If it has one value per position, pass padded_results={names}. "
-                "Otherwise use it inside a function with the decorator @hvd.data_parallel"
+                f"removes. {self._context.padding.shape_remedy(self._path, self._dim)}"
             )
         return self._joined(received)
 

@@ -68,6 +68,13 @@ class PendingTotal(Unjoined):
         )
         self.term = call, value, count
 
+    def __iter__(self) -> NoReturn:
+        raise _NotIterableError(self._message)
+
+
+class _NotIterableError(UsageError, TypeError):
+    """Tells code that tries ``iter``, such as ``ModelOutput``, that it has got a single value."""
+
 
 class Unconfirmed(torch.Tensor):
     """A result on a GPU that must be equal on all ranks. Its first use starts the comparison.

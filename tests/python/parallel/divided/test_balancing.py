@@ -43,7 +43,8 @@ def test_pieces_have_little_padding_and_short_rows_get_one_piece(hvd):
 @pytest.mark.ranks(2)
 def test_padding_on_the_left_stays_and_equal_rows_get_equal_parts(hvd):
     mask = mask_of([5, 9, 2] * hvd.size()).flip(1)
-    assert shapes_of(hvd, mask) == [[(3, 9)]] * hvd.size()
+    with pytest.warns(UserWarning, match="removes no padding"):
+        assert shapes_of(hvd, mask) == [[(3, 9)]] * hvd.size()
 
 
 @pytest.mark.depends_on_size

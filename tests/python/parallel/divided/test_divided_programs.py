@@ -19,6 +19,13 @@ def test_random_functions_containers_and_dimensions(hvd):
         divided_programs.check_seed(seed)
 
 
+@pytest.mark.filterwarnings("ignore:data_parallel. every row")
 def test_random_lengths_shares_and_pieces(hvd):
     for seed in range(40):
         divided_programs.check_padded_seed(seed)
+
+
+@pytest.mark.filterwarnings("ignore:data_parallel. every row")
+def test_random_rows_with_several_masks(hvd):
+    for seed in range(30):
+        divided_programs.check_seed_with_masks(seed)

@@ -10,6 +10,7 @@ import dataclasses
 import random
 from collections import OrderedDict, UserDict, namedtuple
 from contextlib import nullcontext
+from functools import partial
 
 import hora.torch as hvd
 import pytest
@@ -211,6 +212,66 @@ def check_padded_seed(seed, device="cpu"):
         )
 
     _compare(program, seed, device, passes=1 + seed % 2)
+
+
+def check_seed_with_masks(seed, device="cpu"):
+    """Checks a model of two or three sequences per row, with random masks, strides and pieces."""
+
+    def sequences(draw, size):
+        longest = draw.choice([3, 40, 200])
+        lengths = [draw.randint(0, longest) for _ in range(size)]
+        lengths = torch.tensor(lengths if draw.random() < 0.8 else [longest] * size, device="cpu")
+        width = max(2, int(lengths.max())) + draw.choice([0, 0, 5])
+        mask = torch.arange(width, device="cpu") < lengths[:, None]
+        tokens = torch.randint(1, 7, mask.shape, device="cpu").masked_fill(~mask, -100)
+        return tokens.to(device), mask.to(device), lengths
+
+    def program(divide, net, draw):
+        size, count = draw.randint(1, 8 * hvd.size()), draw.choice([2, 2, 3])
+        batch, masks = {}, []
+        for index in range(count):
+            batch[index], mask, lengths = sequences(draw, size)
+            batch[f"mask{index}"], batch[f"lengths{index}"] = mask, lengths
+            masks.append(draw.choice([f"mask{index}", f"lengths{index}", partial(_is_real, index)]))
+        shape = size, batch[0].shape[1], batch[1].shape[1]
+        pairs = torch.randn(shape, dtype=torch.double, device="cpu").to(device)
+        pairs.requires_grad_(draw.random() < 0.5)
+        padded = [{0: 1, "pairs": 1}, {1: 1, "pairs": -1}, [2]]
+        results = [{"scores": 1}, {"scores": 2, "next": {"fill": -1.0}}, []]
+
+        @divide(
+            mask=masks,
+            padded=padded[:count],
+            padded_results=results[:count],
+            stride=draw.choice([1, 4, [draw.choice([1, 8]) for _ in masks]]),
+            pieces=draw.choice([None, None, 1, 2, 4]),
+            shares=_shares(draw),
+        )
+        def call(batch, pairs):
+            real = [batch[index] != -100 for index in range(count)]
+            tokens = (batch[index].clamp(min=0) for index in range(count))
+            hidden = [
+                net(net.embedding(x)) * y[..., None] for x, y in zip(tokens, real, strict=True)
+            ]
+            scores = (hidden[0] @ hidden[1].mT * pairs).tanh()
+            following = scores.sum(1).cumsum(1)[:, 1:]
+            return {
+                "scores": scores,
+                "next": following.masked_fill(~real[1][:, 1:], -1.0),
+                "pooled": sum(each.sum(1) for each in hidden),
+                "sum": hvd.batch_sum(scores.square().sum()),
+            }
+
+        result = call(batch, pairs)
+        weights = (torch.arange(x.numel(), device=device).cos() for x in result.values())
+        terms = (x.flatten().sin() * y for x, y in zip(result.values(), weights, strict=True))
+        return sum(each.sum() for each in terms), result, [pairs]
+
+    _compare(program, seed, device, passes=1 + seed % 2)
+
+
+def _is_real(index, batch, _pairs):
+    return batch[index] != -100
 
 
 def check_error_on_one_rank(failing_rank):
