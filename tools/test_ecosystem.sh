@@ -7,7 +7,7 @@
 #   basic   one job of each integration; a skipped test is a failure
 #   all     every test, and the unit and parallel tests that need a framework
 #   manual  the tests of all that read the manual
-#   oldest  the restart tests and one Keras job, with tools/pins_ecosystem_oldest.txt
+#   oldest  the restart tests and one job each of Lightning and Keras, with tools/pins_ecosystem_oldest.txt
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -78,6 +78,7 @@ case $suite in
     # The pytest plugin of the newer huggingface-hub is not in the older one. Without USE_TF=0,
     # Transformers 4 would import TensorFlow.
     PYTHONPATH=$oldest USE_TF=0 run_tests -p no:huggingface_hub "$tests/test_trainer_restarts.py" \
+      "$tests/test_lightning.py::test_data_parallel_matches_a_single_process" \
       "$tests/test_keras.py::test_ranks_match_single_process[tensorflow]"
     ;;
   *)

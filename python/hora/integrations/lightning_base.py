@@ -12,6 +12,14 @@ from typing import Any
 import torch
 
 
+def device_of_rank(devices: list[torch.device], local_rank: int) -> torch.device:
+    """Returns a rank's item of ``devices``, or a device of their type if they are too few."""
+    if local_rank < len(devices):
+        return devices[local_rank]
+    kind = devices[0].type
+    return torch.device(kind) if kind == "cpu" else torch.device(kind, local_rank)
+
+
 class LaunchedEnvironment:
     """A mixin for ``TorchElasticEnvironment``."""
 
@@ -39,10 +47,7 @@ class LaunchedStrategy:
     @property
     def root_device(self) -> torch.device:
         """The device of this rank. Works even if ``Trainer`` has fewer devices than local ranks."""
-        if self.local_rank < len(self.parallel_devices):
-            return self.parallel_devices[self.local_rank]
-        kind = self.parallel_devices[0].type
-        return torch.device(kind) if kind == "cpu" else torch.device(kind, self.local_rank)
+        return device_of_rank(self.parallel_devices, self.local_rank)
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, int]:

@@ -111,6 +111,9 @@ def _patch(module: ModuleType) -> None:
 def _warn_if_alone(trainer: Any, check: _Check) -> None:
     rank, size = _rank_and_size()
     is_alone = getattr(trainer, check.size_attribute, None) == 1
+    # The ranks of this strategy train one model, although Lightning counts them as one process.
+    strategy = getattr(trainer, "strategy", None)
+    is_alone &= getattr(strategy, "strategy_name", "") != "hora_data_parallel"
     if is_alone and rank == 0 and size > 1 and asks_to_replace_gloo():
         log_once(
             f"{check.title} uses only 1 of the job's {size} ranks, so each rank trains its own "

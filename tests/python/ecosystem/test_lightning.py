@@ -1,4 +1,4 @@
-"""Lightning's DDP on hora, for both package names and every way of starting the ranks."""
+"""Lightning's strategies, for both package names and every way of starting the ranks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 
 import pytest
 import torch
+from hora.errors import UsageError
 from regression import (
     ALONE,
     EXAMPLES,
@@ -17,11 +18,13 @@ from regression import (
     STEPS,
     TORCHRUN,
     check_ranks,
+    horarun,
     keep,
     make_data,
     make_model,
     needs,
     run,
+    run_cases,
 )
 from torch.utils.data import DataLoader
 
@@ -76,12 +79,40 @@ def test_training_matches_a_single_process(tmp_path, launcher, argv):
     check_ranks(tmp_path)
 
 
+@pytest.mark.basic
+@pytest.mark.timeout(630)
+def test_data_parallel_matches_a_single_process(tmp_path):
+    run_cases("lightning_divided_cases.py", tmp_path)
+
+
+def check_data_parallel_alone() -> None:
+    """Runs on the only rank of a job that may restart."""
+    lightning = importlib.import_module("lightning")
+    importlib.import_module("hora.integrations.lightning")
+    options = {"accelerator": "cpu", "devices": 2, "logger": False}
+    trainer = lightning.Trainer(strategy="hora_data_parallel", **options)
+    module = lightning.LightningModule()
+    module.predict_step = lambda batch: batch
+    with pytest.warns(UserWarning, match="has 2 devices, but uses only one.*horarun -np 2"):
+        assert trainer.predict(module, DataLoader([7])) == [7]
+    importlib.import_module("hora.recovery.lightning")
+    with pytest.raises(UsageError, match=r"not HoraDataParallelStrategy\. Remove the import"):
+        trainer.fit(module)
+
+
+def test_data_parallel_starts_no_processes_and_rejects_recovery(tmp_path):
+    printed = run(horarun("--max-restarts", "1", ranks=1), __file__, tmp_path)
+    assert "restarting all ranks" not in printed
+
+
 def test_example(tmp_path):
     pytest.importorskip("sklearn")
     printed = run(HORARUN, str(EXAMPLES / "12_lightning.py"), tmp_path)
     assert float(re.search(r"2 ranks: ([\d.]+) of new digits", printed)[1]) >= 0.9
 
 
-if __name__ == "__main__":
+if __name__ == "__main__" and len(sys.argv) == 2:
+    check_data_parallel_alone()
+elif __name__ == "__main__":
     given, name, chosen, *rest = sys.argv[1:]
     train(given, name, chosen, **({"devices": 2} if rest else {}))
