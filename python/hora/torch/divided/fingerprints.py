@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy
@@ -28,6 +28,9 @@ _MIN_BLOCKS = 8  # NumPy would start threads for the product of longer vectors
 _LARGEST = 1e15  # its square and sums of it fit in float32
 _SMALLEST_NORM = 1e-12
 _MAX_DEPTH = 8
+# The most elements that are converted at once. A GPU gets more, to launch fewer kernels.
+_CHUNK = 2**19
+_GPU_CHUNK = 2**22
 _GPU_NAME = re.compile(r"cuda:\d+")
 
 _arrays: list[NDArray[numpy.float64]] = [numpy.empty(0)]  # the longest result of _weights
@@ -72,12 +75,11 @@ def _of_any(value: Any, depth: int) -> Iterator[Fingerprint]:
     if isinstance(value, torch.Tensor):
         yield _of_tensor(value)
     elif isinstance(value, (numpy.ndarray, numpy.generic, float)):
-        array = numpy.asarray(value)
-        if array.dtype.kind in "fc":
-            yield _of_tensor(torch.from_numpy(array.astype(array.dtype.newbyteorder("="))))
-        elif not array.dtype.hasobject:
-            yield 2.0 * zlib.crc32(array.tobytes())
-    elif isinstance(value, (int, bytes, str)):
+        if not (array := numpy.asarray(value)).dtype.hasobject:
+            yield _of_array(array)
+    elif isinstance(value, bytes):
+        yield 2.0 * zlib.crc32(value)
+    elif isinstance(value, (int, str)):
         yield text_digest(_GPU_NAME.sub("cuda", repr(value)))  # each rank has its own GPU
     elif isinstance(value, (list, tuple)) and {int}.issuperset(map(type, value)):
         yield text_digest(repr(value))
@@ -109,31 +111,87 @@ def _key_text(item: tuple[Any, Any]) -> str:
     return repr(item[0].key)
 
 
+def _of_array(array: NDArray[Any]) -> float:
+    chunks = _chunks(array, max(1, _CHUNK * 8 // max(array.itemsize, 8)))
+    if array.dtype.kind not in "fc" or not array.size:
+        return _of_checksums([zlib.crc32(each.tobytes()) for each in chunks])
+    # PyTorch needs the native byte order, and lacks the long double.
+    itemsize = min(array.itemsize, 8 if array.dtype.kind == "f" else 16)
+    tensors = (torch.from_numpy(each.astype(f"={array.dtype.kind}{itemsize}")) for each in chunks)
+    return _on_host(tensors, _TOLERANCE_OF_16_BITS if itemsize == 2 else TOLERANCE)
+
+
 def _of_tensor(tensor: torch.Tensor) -> Fingerprint:
-    if tensor.is_sparse:
-        tensor = tensor.detach().coalesce().values()
-    is_dense = tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_quantized)
-    if not (is_dense and (tensor.is_cpu or tensor.is_cuda) and tensor.numel()):
+    if not (tensor.is_cpu or tensor.is_cuda):
         return 0.0
-    flat = tensor.detach().reshape(-1)
-    if flat.is_complex():
-        flat = torch.view_as_real(flat.resolve_conj()).reshape(-1)
-    if flat.is_cuda:
-        return of_rows(_shortened(finite(flat.float()))[None], tolerance_of(tensor))[0]
-    if not flat.is_floating_point():
-        return 2.0 * _core.checksum([flat.contiguous()])
-    result = _on_host(flat, tolerance_of(tensor))
-    return result if math.isfinite(result) else _on_host(finite(flat.float()), tolerance_of(tensor))
+    tensor = tensor.detach()
+    if tensor.layout is not torch.strided or tensor.is_nested:
+        return _combined([_of_tensor(each) for each in _components(tensor) if each.numel()])
+    if tensor.is_quantized and tensor.qscheme() != torch.per_tensor_affine:
+        tensor = tensor.int_repr()  # its chunks would need their own scales
+    if not tensor.numel():
+        return 0.0
+    chunks = _chunks(tensor, _GPU_CHUNK if tensor.is_cuda else _CHUNK)
+    if tensor.is_quantized:
+        chunks = (each.dequantize() for each in chunks)
+    if tensor.is_cuda:
+        shorts = [_shortened(finite(_flat(each).float())) for each in chunks]
+        return of_rows(_joined(shorts)[None], tolerance_of(tensor))[0]
+    if tensor.is_floating_point() or tensor.is_complex() or tensor.is_quantized:
+        return _on_host(chunks, tolerance_of(tensor))
+    return _of_checksums([_core.checksum([each.contiguous()]) for each in chunks])
 
 
-def _on_host(flat: torch.Tensor, tolerance: float) -> float:
+def _components(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    """Returns the strided tensors in which a sparse, nested or MKL-DNN tensor stores its data."""
+    if tensor.is_nested:
+        return tensor.unbind() if tensor.layout is torch.strided else [tensor.values()]
+    if tensor.is_mkldnn:
+        return [tensor.to_dense()]
+    if tensor.is_sparse:
+        tensor = tensor.coalesce()
+        return tensor.values(), tensor.indices()
+    if tensor.layout in (torch.sparse_csr, torch.sparse_bsr):
+        return tensor.values(), tensor.crow_indices(), tensor.col_indices()
+    return tensor.values(), tensor.ccol_indices(), tensor.row_indices()
+
+
+def _chunks(array: Any, limit: int) -> Iterator[Any]:
+    """Yields views with at most ``limit`` elements, which do not depend on the strides."""
+    size = math.prod(array.shape)
+    if size <= limit:
+        yield array
+    elif rows := limit // (size // len(array)):
+        yield from (array[first : first + rows] for first in range(0, len(array), rows))
+    else:
+        for index in range(len(array)):
+            yield from _chunks(array[index], limit)
+
+
+def _flat(chunk: torch.Tensor) -> torch.Tensor:
+    return (torch.view_as_real(chunk.resolve_conj()) if chunk.is_complex() else chunk).reshape(-1)
+
+
+def _joined(shorts: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Returns the ``_shortened`` vector of a tensor, given those of its chunks."""
+    return shorts[0] if len(shorts) == 1 else _shortened(torch.cat(list(shorts)))
+
+
+def _of_checksums(checksums: Sequence[int]) -> float:
+    return 2.0 * checksums[0] if len(checksums) == 1 else text_digest(repr(checksums))
+
+
+def _on_host(chunks: Iterable[torch.Tensor], tolerance: float) -> float:
     """Returns the same as ``of_rows``. NumPy's operators have a fraction of the overhead."""
-    short = _shortened(flat).numpy()
-    squares = float(short.dot(short))
-    if not math.isfinite(squares):
-        return math.nan
-    norm = math.sqrt(squares) + _SMALLEST_NORM
-    projection = float(short.dot(_weights(len(short))))
+    shorts = []
+    for flat in map(_flat, chunks):
+        short = _shortened(flat.resolve_neg())
+        if not math.isfinite(numpy.vdot(array := short.numpy(), array)):
+            short = _shortened(finite(flat.float()))
+        shorts.append(short)
+    array = _joined(shorts).numpy()
+    norm = math.sqrt(array.dot(array)) + _SMALLEST_NORM
+    projection = float(array.dot(_weights(len(array))))
     return (projection / norm + math.log(norm)) / tolerance
 
 
