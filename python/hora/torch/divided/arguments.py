@@ -7,14 +7,16 @@ from typing import Any
 
 import numpy
 import torch
+from torch.nn.utils.rnn import PackedSequence
 
 from hora.errors import UsageError
 from hora.torch.divided.division import Division, Piece
-from hora.torch.divided.leaves import Leaf, Samples, describe, has_leaves
+from hora.torch.divided.leaves import Leaf, Samples, describe, leaves_of
 from hora.torch.divided.masks import find_padding
 from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of
 from hora.torch.divided.padding import NO_PADDING, Padding
-from hora.torch.parts.containers import Path, Step, flatten, replace
+from hora.torch.divided.tensor_types import with_subclass_of
+from hora.torch.parts.containers import Path, Step, replace
 
 _ROWS_REMEDY = (
     "Give the dimension of the rows with in_dims, and None for an argument without rows, as in "
@@ -45,9 +47,9 @@ class Arguments:
         roots = list(zip(self._steps, (*args, *kwargs.values()), strict=True))
         roots[len(args) :] = sorted(roots[len(args) :], key=lambda root: root[0].key)
         self.leaves = [
-            _leaf(path, value, dim_of("in_dims", options.in_dims, path))
+            _leaf(path, value, dim_of("in_dims", options.in_dims, path), options)
             for step, root in roots
-            for path, value in flatten(root, has_leaves, (step,))
+            for path, value in leaves_of(root, "in_dims", options.in_dims, (step,))
         ]
         self.padding = NO_PADDING
 
@@ -95,6 +97,8 @@ class Arguments:
             for leaf in self.leaves:
                 if leaf.path in own:
                     value = self._piece_of(leaf, own[leaf.path], piece)
+                    if isinstance(value, torch.Tensor):
+                        value = with_subclass_of(leaf.value, value)
                     by_root.setdefault(leaf.path[0], []).append((leaf.path[1:], value))
             roots = zip(self._steps, (*self._args, *self._kwargs.values()), strict=True)
             values = [replace(root, by_root.get(step, ())) for step, root in roots]
@@ -118,9 +122,15 @@ class Arguments:
         return view.clone() if isinstance(view, torch.Tensor) else view.copy()
 
 
-def _leaf(path: Path, value: Any, dim: int | None) -> Leaf:
+def _leaf(path: Path, value: Any, dim: int | None, options: Options) -> Leaf:
     if isinstance(value, Samples):
         return Leaf(path, value, None if dim is None else 0)
+    if dim is not None and (remedy := _remedy_for_indivisible(value, options)):
+        name = Leaf(path, value, None).name
+        raise UsageError(
+            f"data_parallel: {name} is {describe(value)}, whose rows cannot be divided. "
+            f"{remedy.format(name)}. If it is equal for all rows, give it the item None in in_dims"
+        )
     if dim is None or not isinstance(value, (torch.Tensor, numpy.ndarray)) or not value.ndim:
         return Leaf(path, value, None)
     leaf = Leaf(path, value, dim % value.ndim)
@@ -130,6 +140,25 @@ def _leaf(path: Path, value: Any, dim: int | None) -> Leaf:
             + _ROWS_REMEDY.format(name=path[0].key)
         )
     return leaf
+
+
+def _remedy_for_indivisible(value: Any, options: Options) -> str:
+    """Returns how to pass a value whose rows cannot be selected, with {} for its name, or ""."""
+    if isinstance(value, PackedSequence):
+        return (
+            "Pass the results of pad_packed_sequence({}, batch_first=True), and call "
+            "pack_padded_sequence inside the function"
+        )
+    if not isinstance(value, torch.Tensor):
+        return ""
+    if value.is_nested:
+        return "Pass hvd.Samples({}.unbind()), and nest them again inside the function"
+    if value.is_quantized and options.mask and value.qscheme() != torch.per_tensor_affine:
+        return "Pass {}.dequantize()"  # index_select rejects it
+    if value.layout in (torch.strided, torch.sparse_coo):
+        return ""
+    conversion = "to_dense" if value.is_mkldnn else "to_sparse_coo"
+    return f"Pass {{}}.{conversion}(), and convert it back inside the function"
 
 
 def _rows_text(leaf: Leaf) -> str:

@@ -22,17 +22,17 @@ from hora.torch.divided.division import Division, divide_by_count, divide_by_len
 from hora.torch.divided.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
 from hora.torch.divided.fingerprints import fingerprints_of, text_digest
 from hora.torch.divided.generators import OwnGenerators
+from hora.torch.divided.history import History
 from hora.torch.divided.join import Join, Usage
-from hora.torch.divided.leaves import has_leaves
 from hora.torch.divided.model_state import buffer_check, reject_batch_norm
 from hora.torch.divided.options import Options, Signature
-from hora.torch.divided.results import Context, result_of, version_of
+from hora.torch.divided.outputs import Outputs
+from hora.torch.divided.results import Context, version_of
 from hora.torch.divided.scope import Span, enclosing_span, next_node_number, this_thread
 from hora.torch.divided.selection import select_rows
 from hora.torch.divided.speeds import NO_REPORT, Speeds, current_speeds
 from hora.torch.divided.ties import Ties
 from hora.torch.divided.unjoined import PendingTotal
-from hora.torch.parts.containers import Path, flatten, path_text, replace
 from hora.torch.parts.part import Part
 from hora.torch.parts.results import BatchResults, Select
 from hora.torch.parts.sums import combine_pieces, reduce
@@ -49,6 +49,7 @@ class Function(NamedTuple):
     options: Options
     signature: Signature
     modules: Sequence[nn.Module]  # the module, if the function is one
+    history: History
 
 
 class _Entered(NamedTuple):
@@ -62,8 +63,7 @@ class _Entered(NamedTuple):
 class _Left(NamedTuple):
     """What a call knows once its function has returned."""
 
-    template: Any  # the result of the first piece
-    paths: Sequence[Path]  # of its leaves
+    outputs: Outputs
     join: Join
 
 
@@ -144,22 +144,11 @@ class Call:
             raise self._failure
         assert self._entered is not None
         arguments, division, modules = self._entered
-        pieces = [flatten(each, has_leaves) for each in outputs]
-        paths = [path for path, _ in pieces[0]]
-        if (
-            len(pieces) > 1
-            and len({tuple(path_text("", path) for path, _ in each) for each in pieces}) > 1
-        ):
-            raise UsageError(
-                "data_parallel: the function has returned other fields for different rows. Return "
-                "the same fields for all rows, or a list with one item per row as "
-                "hvd.Samples(items)"
-            )
-        columns = [[each[index][1] for each in pieces] for index in range(len(paths))]
-        columns = list(map(self._with_totals, columns))
+        options, history = self._function.options, self._function.history
+        returned = Outputs(outputs, options.out_dims, self._with_totals)
         batch = self.next_collective(_END, is_last=True)
-        context = Context(self._function.options, division, arguments.padding, batch, self._totals)
-        results = [result_of(context, *each) for each in zip(paths, columns, strict=True)]
+        context = Context(options, division, arguments.padding, batch, self._totals, history)
+        returned.classify(context)
         self._inside.close()
         if self._ranks > 1:
             buffer_check.add_to(self._equal, modules, self._owner.number)
@@ -168,24 +157,23 @@ class Call:
             self._owner,
             self._ties,
             self._equal,
-            paths=paths,
-            results=results,
+            outputs=returned,
             first_node=self.span.first,
         )
-        self._left = _Left(outputs[0], paths, join)
+        self._left = _Left(returned, join)
 
     @never_compile
     def join(self) -> Any:
         """Returns the result of the whole batch. Collective."""
         assert self._left is not None
-        template, paths, join = self._left
+        outputs, join = self._left
         try:
             exchanged = join.exchange(Usage(self._used_generators, *self._speed_report))
             if self._generators is not None:
                 self._generators.advance(set(map(int, exchanged.usage.generators)))
             if self._speeds is not None:
                 self._speeds.record(exchanged.usage.seconds, exchanged.usage.load)
-            return replace(template, zip(paths, join.results(exchanged), strict=True))
+            return outputs.joined(join.results(exchanged))
         finally:
             self._release()
 

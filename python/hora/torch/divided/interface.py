@@ -12,6 +12,7 @@ from hora._internal import script_warnings
 from hora.errors import UsageError
 from hora.membership.detect import is_elastic
 from hora.torch.divided.call import Function, start_call
+from hora.torch.divided.history import History
 from hora.torch.divided.module import DividedContainer, DividedModule
 from hora.torch.divided.options import Dims, MaskSource, Names, Options, Shares, Signature
 from hora.torch_patches.dynamo import never_compile_frame
@@ -75,8 +76,9 @@ def data_parallel(
     decorator.
 
     Lists, tuples, mappings, namedtuples and dataclasses are containers, whose tensors and NumPy
-    arrays are divided and joined. A result that cannot be joined, such as a cache or a loss that
-    differs between the ranks, raises when the script uses it.
+    arrays are divided and joined. A result that cannot be joined, such as a cache, a tensor
+    without the rows of its part or a loss that differs between the ranks, raises when the script
+    uses it.
 
     Args:
         function: A module, or any other callable.
@@ -105,7 +107,7 @@ def data_parallel(
 
     Raises:
         UsageError: An option is invalid. A call raises it if its arguments have different numbers
-            of rows, if a result does not have the rows of its part, or if ``mask`` cuts labels.
+            of rows, or if ``mask`` cuts labels.
         MismatchError: In a call, the ranks' arguments or persistent buffers differ.
     """
     options = Options(
@@ -140,7 +142,7 @@ def _divide(
     original: Any = getattr(function, "_orig_mod", function)  # torch.compile hides the signature
     name = type(original).__name__ if is_module else getattr(function, "__name__", "function")
     signature = Signature.of(original.forward if is_module else function)
-    shared = Function(f"data_parallel.{name}", options, signature, modules)
+    shared = Function(f"data_parallel.{name}", options, signature, modules, History())
 
     @never_compile_frame
     def divided(*args: Any, **kwargs: Any) -> Any:

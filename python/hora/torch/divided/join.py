@@ -17,21 +17,18 @@ from hora.torch.divided.crossings import Captured, Exit, Owner
 from hora.torch.divided.equal_values import EqualValues
 from hora.torch.divided.fingerprints import text_digest
 from hora.torch.divided.local_gradients import fingerprint_of_trained
+from hora.torch.divided.outputs import Outputs
 from hora.torch.divided.reach import Reach
-from hora.torch.divided.results import Context, Received, Result
+from hora.torch.divided.results import Context, Received
 from hora.torch.divided.ties import Ties, lacks_parameter, parameter_token
-from hora.torch.parts.containers import Path, path_text
+from hora.torch.parts.containers import path_text
 from hora.torch.parts.results import Select
 from hora.torch.parts.rows import GatheredRows, gather_rows
 
 Column = Sequence[float]  # one number from each rank
 
-_SHAPE_REMEDY = (
-    "All ranks must return the same fields, with the same shapes apart from the rows. If the "
-    "function pads to the longest row of its part, pad to the length of the batch at that place, "
-    "as with total_length in pad_packed_sequence. If no later layer, such as BatchNorm, reads the "
-    "padding, it may instead return hvd.Samples(rows). squeeze() also removes the rows' dimension "
-    "of a part with one row, so name the dimensions to remove, as in squeeze(-1)"
+_SUBJECT_REMEDY = (
+    "All ranks must have the same model, with its tensors and arguments on the same kind of device"
 )
 
 
@@ -81,8 +78,7 @@ class Join:
         ties: Ties,
         equal: EqualValues,
         *,
-        paths: Sequence[Path],
-        results: Sequence[Result],
+        outputs: Outputs,
         first_node: int,
     ) -> None:
         """Computes what this rank sends. Does not communicate."""
@@ -91,13 +87,12 @@ class Join:
         self._owner = owner
         self._ties = ties
         self._equal = equal
-        self._names = [path_text("result", each) for each in paths]
-        self._results = results
+        self._context = context
+        self._outputs = outputs
         self._reach = reach = Reach(self._owner, first_node)
-        groups = [*(each.sources for each in results), *self._ties.total_sources]
-        self._masks = self._ties.encode(list(map(reach.mask_of, groups)))
+        self._masks = self._encode_masks()
         # The gradient of a list of samples may omit the first piece.
-        has_lists = any(each.objects is not None and each.sources for each in results)
+        has_lists = any(each.objects is not None and each.sources for each in outputs.results)
         if len(self._division.pieces) > 1 and not has_lists:
             embeddings.share_dense_gradients(reach.nodes_of_type(embeddings.NODE_TYPE))
         earlier = sorted((each.owner.number, each.index) for each in reach.earlier)
@@ -109,7 +104,7 @@ class Join:
 
     def exchange(self, usage: Usage) -> Exchanged:
         """Exchanges the results, and runs the checks. Collective."""
-        results, equal = self._results, self._equal
+        results, equal = self._outputs.results, self._equal
         digests = [each.digest for each in results]
         own = _Header(usage, self._captured, equal.on_host, digests, self._masks)
         header = array("d", chain.from_iterable(own))
@@ -120,13 +115,17 @@ class Join:
         if (gpu_row := equal.gpu_row()) is not None:
             tensors.append(gpu_row)
         objects = [each.objects for each in results if each.objects is not None]
-        layout = self._names, [each.layout for each in results], equal.subjects(), len(header)
+        names = [path_text("", each) for each in self._outputs.paths]
+        layout = names, [each.layout for each in results], equal.subjects(), len(header)
         try:
             rows = iter(
                 gather_rows(self._batch, tensors, objects, zlib.crc32(repr(layout).encode()))
             )
         except MismatchError as error:
-            self._explain(error)
+            if not self._outputs.reconcile(self._context):
+                self._explain(error)
+            self._masks = self._encode_masks()
+            return self.exchange(usage)
         headers = own.columns(next(rows).whole.view(torch.float64).tolist())
         gathered = [None if each.rows is None else next(rows) for each in results]
         try:
@@ -135,8 +134,6 @@ class Join:
             self._explain(error, has_cause=True)
         if gpu_row is not None:
             equal.check_later(next(rows).whole)
-        if any(x.has_error(y) for x, y in zip(results, headers.digests, strict=True)):
-            self._explain(MismatchError("data_parallel: the shapes of the results differ"))
         self._adopt_captured(*headers.captured)
         masks = self._ties.decode(headers.masks)
         return Exchanged(Usage(*headers.usage), gathered, headers.digests, masks)
@@ -145,10 +142,10 @@ class Join:
         """Returns the joined results. Collective if a result is a constant on some ranks."""
         sizes, masks = self._division.sizes, exchanged.masks
         ranks, contributors = len(sizes), len(sizes) - sizes.count(0)
-        are_equal = [each.is_whole and contributors == ranks for each in self._results]
+        are_equal = [each.is_whole and contributors == ranks for each in self._outputs.results]
         joined = []
         for index, tokens in enumerate(self._ties.resolve(masks, are_equal)):
-            result, attach = self._results[index], None
+            result, attach = self._outputs.results[index], None
             if tokens is not None:
                 if lacks_parameter(masks[index]):
                     name = f"{self._batch.operation}.parameter"
@@ -158,6 +155,10 @@ class Join:
             received = Received(exchanged.rows[index], exchanged.digests[index], attach)
             joined.append(result.joined(received))
         return joined
+
+    def _encode_masks(self) -> list[float]:
+        groups = [*(each.sources for each in self._outputs.results), *self._ties.total_sources]
+        return self._ties.encode(list(map(self._reach.mask_of, groups)))
 
     def _attach(
         self,
@@ -194,17 +195,13 @@ class Join:
         self._owner.captured = Captured(self._reach.leaves, any(has_others))
 
     def _explain(self, error: MismatchError, *, has_cause: bool = False) -> NoReturn:
-        """Raises the error of another rank, or one that describes the results. Collective."""
-        own = {
-            name: f"{each.layout} and {each.shape}" if each.shape else each.layout
-            for name, each in zip(self._names, self._results, strict=True)
-        }
-        own |= dict.fromkeys(self._equal.subjects(), "present")
+        """Raises the error of another rank, or one that names a missing value. Collective."""
+        own = dict.fromkeys(self._equal.subjects(), "present")
         assert self._batch.gather_descriptions is not None
         described = list(enumerate(self._batch.gather_descriptions(own)))
         if has_cause or (difference := reports.first_difference(described)) is None:
             raise error
         name, text, ranks = difference
         raise MismatchError(
-            f"data_parallel: {name} is {text}. {_SHAPE_REMEDY}", ranks=ranks
+            f"data_parallel: {name} is {text}. {_SUBJECT_REMEDY}", ranks=ranks
         ) from None

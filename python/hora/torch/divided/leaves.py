@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 import numpy
 import torch
+from torch.nn.utils.rnn import PackedSequence
 
-from hora.torch.parts.containers import Path, is_container, is_namedtuple, path_text
+from hora.torch.divided.options import Dims, dim_of
+from hora.torch.parts.containers import Path, flatten, is_container, is_namedtuple, path_text
 
 T = TypeVar("T")
 
@@ -48,18 +51,39 @@ class Leaf(NamedTuple):
 
 def has_leaves(value: Any) -> bool:
     """Returns whether a divided call takes ``value`` apart."""
-    if not is_container(value) or isinstance(value, Samples):
+    if not is_container(value) or isinstance(value, (Samples, PackedSequence)):
         return False
     if isinstance(value, (list, tuple)) and value and not is_namedtuple(value):
         return not _PLAIN.issuperset(map(type, value))  # a long list of numbers is one leaf
     return True
 
 
+def leaves_of(
+    value: Any, option: str, dims: Dims, path: Path = (), enters: Callable[[Any], bool] = has_leaves
+) -> list[tuple[Path, Any]]:
+    """Returns the leaves of an argument or a result, given ``in_dims`` or ``out_dims``.
+
+    A ``PackedSequence`` is a leaf, unless it has no rows.
+    """
+    leaves = []
+    for place, leaf in flatten(value, enters, path):
+        if isinstance(leaf, PackedSequence):
+            fields = flatten(leaf, path=place)
+            if dim_of(option, dims, fields[0][0]) is None:
+                leaves += fields
+                continue
+        leaves.append((place, leaf))
+    return leaves
+
+
 def describe(value: Any) -> str:
     """Returns how messages refer to the type and the size of a leaf."""
     if isinstance(value, torch.Tensor):
         grad = " with a gradient" if value.requires_grad else ""
-        return f"{value.dtype} of shape {list(value.shape)} on {value.device.type}{grad}"
+        if value.is_nested:
+            return f"a nested tensor of {value.dtype} on {value.device.type}{grad}"
+        layout = "" if value.layout is torch.strided else f" in the layout {value.layout}"
+        return f"{value.dtype} of shape {list(value.shape)}{layout} on {value.device.type}{grad}"
     if isinstance(value, numpy.ndarray):
         return f"an array of {value.dtype} of shape {list(value.shape)}"
     if isinstance(value, Samples):

@@ -30,6 +30,13 @@ class _State:
         self.divide = divide
         self.call = divide(module)
         self.rebuild = rebuild
+        self._forward: tuple[Any, Callable[..., Any]] | None = None
+
+    def divided_forward(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns the same function for the same method, so that it knows its earlier calls."""
+        if self._forward is None or self._forward[0] != method:
+            self._forward = method, self.divide(method)
+        return self._forward[1]
 
 
 class DividedModule(nn.Module):
@@ -59,7 +66,7 @@ class DividedModule(nn.Module):
             return state.module
         value = getattr(state.module, name)
         if name == "forward":
-            return state.divide(value)
+            return state.divided_forward(value)
         return (
             _returning(self, state.module, value) if name in _CHAINED and callable(value) else value
         )

@@ -9,23 +9,39 @@ from typing import Any, NamedTuple
 
 import numpy
 import torch
+from torch.nn.utils.rnn import PackedSequence
 
+from hora._internal.message_text import ranks_text
 from hora.errors import UsageError
 from hora.torch.divided.crossings import row_selector
 from hora.torch.divided.division import Division
 from hora.torch.divided.equal_values import late_checks
 from hora.torch.divided.fingerprints import fingerprints_of, text_digest
+from hora.torch.divided.history import History
 from hora.torch.divided.leaves import ARRAYS, Samples, describe
 from hora.torch.divided.options import Options, dim_of
 from hora.torch.divided.padding import Padding
-from hora.torch.divided.unjoined import DECORATOR_REMEDY, Unconfirmed, Unjoined
+from hora.torch.divided.tensor_types import channels_last_of, subclass_of, with_subclass_of
+from hora.torch.divided.unjoined import DECORATOR_REMEDY, Unconfirmed, Unjoined, message_of
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import Path, path_text
 from hora.torch.parts.results import Attach, BatchResults
 from hora.torch.parts.rows import GatheredObjects, GatheredRows
 
 _NUMBER_TOLERANCE = 1e-5  # relative; for the rounding of different processors
-_UNEQUAL_PIECES = -1.0  # in place of the digest of a shape
+# The digest of rows has that of their shape below this number, and that of their type above it.
+_TYPE_UNIT = 2.0**33
+_TYPE_DIGESTS = 2**20 - 1  # float64 represents the sum exactly
+_UNEQUAL_PIECES = 1.0  # in place of the digest of a shape, which is even
+
+SHAPE_REMEDY = (
+    "All parts must return the same dtype, and the same shape apart from the rows. Compute values "
+    "for pairs of rows, such as similarities, after the call. If the function pads to the longest "
+    "row of its part, pad to the length of the batch at that place, as with total_length in "
+    "pad_packed_sequence. If no later layer, such as BatchNorm, reads the padding, it may instead "
+    "return hvd.Samples(rows). squeeze() also removes the rows' dimension of a part with one row, "
+    "so name the dimensions to remove, as in squeeze(-1)"
+)
 
 
 class Context(NamedTuple):
@@ -37,6 +53,7 @@ class Context(NamedTuple):
     batch: BatchResults
     # The results of batch_mean and batch_sum, each with its version_of at that time.
     totals: Sequence[tuple[Any, int | None]]
+    history: History
 
 
 class Received(NamedTuple):
@@ -52,14 +69,15 @@ class Result:
 
     Attributes:
         layout: What must be equal on all ranks.
-        shape: A description of the shape, whose digest all ranks receive.
+        digest: A number that all ranks receive.
         rows: The tensor to send.
         objects: The objects to send.
         sources: This rank's tensors that get a gradient from the joined result.
         is_whole: Each rank has the whole result, instead of its rows.
     """
 
-    layout = shape = ""
+    layout = ""
+    digest = 0.0
     rows: torch.Tensor | None = None
     objects: GatheredObjects | None = None
     sources: Sequence[torch.Tensor] = ()
@@ -69,18 +87,17 @@ class Result:
         self._value = value
         self.layout = layout
 
-    @property
-    def digest(self) -> float:
-        """The digest of ``shape``."""
-        return text_digest(self.shape) if self.shape else 0.0
-
-    def has_error(self, _digests: Sequence[float]) -> bool:
-        """Returns whether the ranks' digests show an error of the call."""
-        return False
-
     def joined(self, _received: Received) -> Any:
         """Returns the result of the whole batch."""
         return self._value
+
+
+class NotJoined(Result):
+    """A result that raises ``message`` when the script uses it. Its type and size may differ."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(Unjoined(message), "a value that cannot be joined")
+        self.message = message
 
 
 def result_of(context: Context, path: Path, values: Sequence[Any]) -> Result:
@@ -88,9 +105,12 @@ def result_of(context: Context, path: Path, values: Sequence[Any]) -> Result:
     name, value = path_text("result", path), values[0]
     if any(type(each) is not type(value) for each in values):
         kinds = " and ".join(sorted({type(each).__name__ for each in values}))
-        raise UsageError(f"data_parallel: {name} is of the types {kinds} for different rows")
-    if value is None:
-        return Result(None, "None")
+        return NotJoined(
+            f"data_parallel: {name} is of the types {kinds} for different rows. Return the same "
+            "type for all rows, or a list with one item per row as hvd.Samples(items)"
+        )
+    if value is None or isinstance(value, Unjoined):
+        return Result(None, "None") if value is None else NotJoined(message_of(value))
     versions = [version for total, version in context.totals if total is value]
     if versions and versions[0] is not None and versions[0] == version_of(value):
         return _Total(value)
@@ -98,7 +118,7 @@ def result_of(context: Context, path: Path, values: Sequence[Any]) -> Result:
     if dim is None or (versions and value.ndim):
         return _Equal(name, values)
     if isinstance(value, Samples):
-        return _Samples(context, name, values)
+        return _samples_result(context, name, values)
     return _result_with_dim(context, path, values, dim)
 
 
@@ -110,17 +130,40 @@ def version_of(value: Any) -> int | None:
 
 def _result_with_dim(context: Context, path: Path, values: Sequence[Any], dim: int) -> Result:
     name, value = path_text("result", path), values[0]
-    sizes = [each.size for each in context.division.pieces]
-    if isinstance(value, ARRAYS) and _is_dense(value):
-        pairs = list(zip(values, sizes, strict=True))
-        if all(-x.ndim <= dim < x.ndim and x.shape[dim] == size for x, size in pairs):
-            kind = _Rows if isinstance(value, torch.Tensor) else _ArrayRows
-            return kind(context, path, values, dim % value.ndim)
-        if isinstance(value, torch.Tensor) and all(each.numel() == 1 for each in values):
-            return _Number(context, name, values)
-        if value.ndim:
-            raise _rows_error(name, pairs, dim)
-    return Result(Unjoined(_unjoined_message(name, value)), describe(value))
+    if not (isinstance(value, ARRAYS) and all(map(_is_dense, values))):
+        return NotJoined(_unjoined_message(name, value))
+    without_rows = context.history.shapes_without_rows
+    shapes = {tuple(each.shape) for each in values}
+    pairs = zip(values, (each.size for each in context.division.pieces), strict=True)
+    misfit = next(((x, n) for x, n in pairs if not _has_rows(x, dim, n)), None)
+    if misfit is None and shapes != {without_rows.get(name)}:
+        without_rows.pop(name, None)
+        kind = _Rows if isinstance(value, torch.Tensor) else _ArrayRows
+        return kind(context, path, values, dim % value.ndim)
+    if len(shapes) == 1:
+        without_rows[name] = shapes.pop()
+    if isinstance(value, torch.Tensor) and all(each.numel() == 1 for each in values):
+        return _Number(context, name, values)
+    if not value.ndim:
+        return NotJoined(_unjoined_message(name, value))
+    return NotJoined(_rows_message(name, dim, *(misfit or (value, None))))
+
+
+def _samples_result(context: Context, name: str, values: Sequence[Samples[Any]]) -> Result:
+    for value, piece in zip(values, context.division.pieces, strict=True):
+        if len(value) != piece.size:
+            return NotJoined(
+                f"data_parallel: {name} has {len(value)} samples for {piece.size} rows. Return "
+                "one item per row, which may be a list of that row's results"
+            )
+    items = [item for value in values for item in value]
+    objects = GatheredObjects(context.batch, items, with_grad=torch.is_grad_enabled())
+    if objects.error:
+        return NotJoined(
+            f"data_parallel: {name} cannot be serialized ({objects.error}). Return tensors, "
+            "numbers and strings, in lists, tuples or dicts"
+        )
+    return _Samples(context.division, objects)
 
 
 class _Total(Result):
@@ -196,13 +239,16 @@ class _Rows(Result):
         self._context, self._dim = context, dim
         self._name = path_text("result", path)
         self._path = path
+        self._type_digest = _type_digest(values)
+        self._typed = values[0] if self._type_digest else None
         if context.padding.masks:
             pairs = zip(values, context.division.pieces, strict=True)
             values = [context.padding.pad_result(path, dim, x, piece.widths) for x, piece in pairs]
         shapes = {(*each.shape[:dim], *each.shape[dim + 1 :]) for each in values}
         self._row_shape = min(shapes)
         self._has_equal_pieces = len(shapes) == 1
-        self.shape = f"rows of shape {list(self._row_shape)}"
+        shape = text_digest(repr(self._row_shape)) if self._has_equal_pieces else _UNEQUAL_PIECES
+        self.digest = self._type_digest * _TYPE_UNIT + shape
         self._prepare(values if self._has_equal_pieces else values[:1])
 
     def _prepare(self, values: Sequence[Any]) -> None:
@@ -214,33 +260,42 @@ class _Rows(Result):
         )
         self.sources = [own] if needs_grad(own) and self._has_equal_pieces else []
 
-    @property
-    def digest(self) -> float:
-        return super().digest if self._has_equal_pieces else _UNEQUAL_PIECES
-
-    def has_error(self, digests: Sequence[float]) -> bool:
-        return not self._context.padding.masks and not self._are_alike(digests)
-
     def joined(self, received: Received) -> Any:
-        if not self._are_alike(received.digests):
-            return Unjoined(
-                f"data_parallel: the shape of {self._name} depends on the padding, which mask "
-                f"removes. {self._context.padding.shape_remedy(self._path, self._dim)}"
-            )
+        digests = set(received.digests)
+        if len({each % _TYPE_UNIT for each in digests}) > 1 or not self._has_equal_pieces:
+            return Unjoined(self._shape_message(received.digests))
+        if len(digests) > 1:  # the ranks' results must be equal, also in their strides
+            self._typed = None
         return self._joined(received)
 
     def _joined(self, received: Received) -> Any:
         assert received.rows is not None
-        division, dim = self._context.division, self._dim
+        division, dim, typed = self._context.division, self._dim, self._typed
         rows = received.rows.whole.view(division.part.total, *self._row_shape)
         whole = division.in_batch_order(rows)
-        whole = whole.movedim(0, dim).contiguous() if dim else whole
+        if typed is not None and (memory_format := channels_last_of(typed)):
+            whole = whole.movedim(0, dim).contiguous(memory_format=memory_format)
+        elif dim:
+            whole = whole.movedim(0, dim).contiguous()
         if received.attach is None:
-            return whole.detach()
-        return received.attach([whole], self.sources, row_selector(division, dim))[0]
+            whole = whole.detach()
+        else:
+            whole = received.attach([whole], self.sources, row_selector(division, dim))[0]
+        return whole if typed is None else with_subclass_of(typed, whole)
 
-    def _are_alike(self, digests: Sequence[float]) -> bool:
-        return len(set(digests)) == 1 and digests[0] != _UNEQUAL_PIECES
+    def _shape_message(self, digests: Sequence[float]) -> str:
+        if self._context.padding.masks:
+            return (
+                f"data_parallel: the shape of {self._name} depends on the padding, which mask "
+                f"removes. {self._context.padding.shape_remedy(self._path, self._dim)}"
+            )
+        own = self.digest % _TYPE_UNIT
+        same = [rank for rank, each in enumerate(digests) if each % _TYPE_UNIT == own]
+        others = [rank for rank, each in enumerate(digests) if each % _TYPE_UNIT != own]
+        return (
+            f"data_parallel: {self._name} has rows of shape {list(self._row_shape)} on "
+            f"{ranks_text(same)}, but of another shape on {ranks_text(others)}. {SHAPE_REMEDY}"
+        )
 
 
 class _ArrayRows(_Rows):
@@ -263,17 +318,10 @@ class _Samples(Result):
     is_whole = False
     layout = "Samples"
 
-    def __init__(self, context: Context, name: str, values: Sequence[Samples[Any]]) -> None:
-        self._division = context.division
-        for value, piece in zip(values, context.division.pieces, strict=True):
-            if len(value) != piece.size:
-                raise UsageError(
-                    f"data_parallel: {name} has {len(value)} samples for {piece.size} rows. Return "
-                    "one item per row, which may be a list of that row's results"
-                )
-        items = [item for value in values for item in value]
-        self.objects = GatheredObjects(context.batch, items, with_grad=torch.is_grad_enabled())
-        self.sources = self.objects.sources if torch.is_grad_enabled() else []
+    def __init__(self, division: Division, objects: GatheredObjects) -> None:
+        self._division = division
+        self.objects = objects
+        self.sources = objects.sources if torch.is_grad_enabled() else []
 
     def joined(self, received: Received) -> Any:
         assert self.objects is not None
@@ -324,27 +372,55 @@ def _is_integer(value: Any) -> bool:
 
 def _is_dense(value: Any) -> bool:
     return isinstance(value, numpy.ndarray) or (
-        value.layout is torch.strided and not value.is_nested
+        value.layout is torch.strided and not (value.is_nested or value.is_quantized)
     )
+
+
+def _has_rows(value: Any, dim: int, size: int) -> bool:
+    return bool(-value.ndim <= dim < value.ndim and value.shape[dim] == size)
+
+
+def _type_digest(values: Sequence[Any]) -> int:
+    """Returns 0 unless all pieces have the same subclass or have their channels last."""
+    if not isinstance(values[0], torch.Tensor):
+        return 0
+    first, *others = [(subclass_of(each), channels_last_of(each)) for each in values]
+    if first == (None, None) or any(each != first for each in others):
+        return 0
+    return 1 + int(text_digest(repr(first))) % _TYPE_DIGESTS
 
 
 def _detached(value: Any) -> Any:
     return value.detach() if isinstance(value, torch.Tensor) else value
 
 
-def _rows_error(name: str, pairs: Sequence[tuple[Any, int]], dim: int) -> UsageError:
-    value, size = next((x, n) for x, n in pairs if not -x.ndim <= dim < x.ndim or x.shape[dim] != n)
-    return UsageError(
-        f"data_parallel: {name} is {describe(value)}, so its dimension {dim} does not have the "
-        f"{size} rows of its part. Give the dimension of its rows with out_dims, or None if it is "
-        "equal for all parts. If the function flattens or squeezes the rows, do that after the "
-        "call. Return a list with one item per row as hvd.Samples(items), and combine a sum or a "
-        "mean over the rows with hvd.batch_sum or hvd.batch_mean"
+def _rows_message(name: str, dim: int, value: Any, size: int | None) -> str:
+    fault = f"does not have the {size} rows of its part"
+    if size is None:
+        fault = "has had that size for another number of rows too"
+    return (
+        f"data_parallel: {name} is {describe(value)}, so its dimension {dim} {fault}. Give the "
+        "dimension of its rows with out_dims, or None if it is equal for all parts. If the "
+        "function flattens or squeezes the rows, do that after the call. Return a list with one "
+        "item per row as hvd.Samples(items), and combine a sum or a mean over the rows with "
+        "hvd.batch_sum or hvd.batch_mean"
     )
 
 
 def _unjoined_message(name: str, value: Any) -> str:
     fault = f"data_parallel: {name} is {describe(value)}, which covers only a part of the batch."
+    if isinstance(value, PackedSequence):
+        return (
+            f"{fault} Unpack it inside the function, with pad_packed_sequence(packed, "
+            "batch_first=True, total_length=width), where width is that of the padded batch"
+        )
+    if isinstance(value, torch.Tensor):
+        conversion = "value.dequantize()" if value.is_quantized else "value.to_dense()"
+        conversion = "hvd.Samples(value.unbind())" if value.is_nested else conversion
+        return (
+            f"{fault} Return {conversion} instead, and convert it back after the call. If it is "
+            "equal for all parts, give out_dims the item None"
+        )
     if isinstance(value, (int, float, numpy.generic, numpy.ndarray)):
         return f"{fault} {DECORATOR_REMEDY}\n    For a constant, give out_dims the item None"
     return (

@@ -10,6 +10,7 @@ import torch
 from hora.torch.divided.crossings import Entry, Owner
 from hora.torch.divided.division import Division
 from hora.torch.divided.leaves import Leaf, Samples
+from hora.torch.divided.tensor_types import channels_last_of
 from hora.torch.divided.ties import Ties
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import Path, flatten, replace
@@ -35,15 +36,22 @@ def select_rows(
         if found := inner.get(leaf.path):
             whole = Samples(replace(list(whole), [(x, own.pop(leaf.path + x)) for x, _ in found]))
         if leaf.path not in own and (found or leaf.dim is not None):
-            own[leaf.path] = whole if leaf.dim is None else division.select(whole, leaf.dim)
+            own[leaf.path] = whole if leaf.dim is None else _rows_of(whole, leaf.dim, division)
     return own
+
+
+def _rows_of(whole: Any, dim: int, division: Division) -> Any:
+    rows = division.select(whole, dim)
+    if isinstance(whole, torch.Tensor) and (memory_format := channels_last_of(whole)):
+        return rows.contiguous(memory_format=memory_format)
+    return rows
 
 
 def _with_gradients(
     sources: Sequence[Leaf], division: Division, owner: Owner, ties: Ties
 ) -> dict[Path, Any]:
     values = [
-        each.value if each.dim is None else division.select(each.value.detach(), each.dim)
+        each.value if each.dim is None else _rows_of(each.value.detach(), each.dim, division)
         for each in sources
     ]
     crossing = Entry(owner, [each.dim for each in sources], division)

@@ -57,6 +57,11 @@ for _name in [*_METHODS.split(), *(x + y for x in ("", "r") for y in _OPERATORS.
     setattr(Unjoined, f"__{_name}__", Unjoined._raise)
 
 
+def message_of(value: Unjoined) -> str:
+    """Returns the error message for a use of ``value``."""
+    return value._message
+
+
 class PendingTotal(Unjoined):
     """The result of ``batch_mean`` or ``batch_sum`` for one of several pieces."""
 

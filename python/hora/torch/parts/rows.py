@@ -33,14 +33,19 @@ class GatheredRows(NamedTuple):
 
 
 class GatheredObjects:
-    """The rows of all ranks for one sequence of objects."""
+    """The rows of all ranks for one sequence of objects.
+
+    Attributes:
+        error: Why this rank's objects cannot be serialized, or "". ``gather_rows`` replaces it with
+            the errors of all ranks.
+    """
 
     def __init__(self, batch: BatchResults, own: Any, *, with_grad: bool) -> None:
         """Serializes ``own``, a list or an array. A rank that repeats a sample sends nothing."""
         self._batch = batch
         self._own = own if batch.part.size else own[:0]
         self._sent: Serialized | None = None
-        self._error = ""
+        self.error = ""
         self._received: list[tuple[bytes, list[tuple[bool, Any]], torch.Tensor]] = []
         self._on_gpu: Sequence[torch.Tensor] = ()
         self._has_grad = with_grad and torch.is_grad_enabled()
@@ -49,7 +54,7 @@ class GatheredObjects:
             held = Serialized(own)
             self._sent = held if batch.part.size else Serialized(self._own)
         except UsageError as error:  # the other ranks must not wait
-            self._error = str(error)
+            self.error = str(error)
         else:
             self.sources = [each for each in held.tensors if each.requires_grad]
 
@@ -88,7 +93,7 @@ class GatheredObjects:
 
     def _host_bytes(self) -> torch.Tensor:
         sent = self._sent
-        content = self._error.encode() if sent is None else sent.content
+        content = self.error.encode() if sent is None else sent.content
         specs = b"" if sent is None else sent.encode_specs(self._has_grad)
         head = bytearray().join([_LENGTHS.pack(len(content), len(specs)), content, specs])
         elements = [] if sent is None else sent.elements(is_cuda=False)
@@ -113,7 +118,7 @@ class GatheredObjects:
                 continue
             specs = held_tensors.decode_specs(bytes(data[middle:end]))
             self._received.append((content, specs, part[end:]))
-        self._error = ", ".join(failures)
+        self.error = ", ".join(failures)
         self._on_gpu = parts  # never read, unless the operation on the GPU replaces them
         return any(held_tensors.needs_gpu(specs) for _, specs, _ in self._received)
 
@@ -159,8 +164,8 @@ def gather_rows(
     for each, gathered in zip(lists, from_gpu[len(gpu_rows) :], strict=False):
         each._on_gpu = gathered.tensor.split_with_sizes(gathered.rows)
     for each in lists:
-        if each._error:
-            raise UsageError(f"{batch.call}: cannot serialize the object of {each._error}")
+        if each.error:
+            raise UsageError(f"{batch.call}: cannot serialize the object of {each.error}")
     flags = [any(each.rows) for each in host_lists[len(lists) : -1]] or [False] * len(tensors)
     results = iter(from_host), iter(from_gpu)
     return [_restore(next(results[x.is_cuda]), x, y) for x, y in zip(tensors, flags, strict=True)]

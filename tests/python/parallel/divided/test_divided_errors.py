@@ -114,13 +114,14 @@ def test_arguments_with_different_numbers_of_rows_or_none(hvd):
     [
         (torch.flatten, r"result is .* does not have the \d rows .*out_dims"),
         (lambda x: x.squeeze(), r"squeeze"),
-        (lambda x: x[:, : len(x)], r"result is .*shape \[2\] on rank 0, but .*pads"),
-        (lambda x: {"first": x} if len(x) > 1 else {}, r"result\['first'\] .* missing on rank 1"),
+        (lambda x: x[:, : len(x)], r"result has rows of shape \[\d\] on rank.*pads"),
+        (lambda x: {"first": x} if len(x) > 1 else {}, r"result .*\['first'\] on rank 0, but"),
     ],
 )
 def test_result_without_the_rows_of_its_part(hvd, function, message):
-    with pytest.raises(hvd.HoraError, match=message):
-        hvd.data_parallel(function)(torch.ones(hvd.size() + 1, 3))
+    result = hvd.data_parallel(function)(torch.ones(hvd.size() + 1, 3))
+    with pytest.raises(hvd.UsageError, match=message):
+        len(result)
 
 
 USES = [

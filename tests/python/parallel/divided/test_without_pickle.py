@@ -38,7 +38,7 @@ def test_samples_of_plain_data_keep_their_gradient(hvd):
 def test_samples_of_other_objects_raise_on_all_ranks(hvd):
     call = hvd.data_parallel(lambda rows: hvd.Samples(range(each) for each in rows))
     with pytest.raises(hvd.UsageError, match=r"range.*HORA_NO_PICKLE"):
-        call(torch.arange(4))
+        list(call(torch.arange(4)))
 
 
 def test_error_on_one_rank(hvd):

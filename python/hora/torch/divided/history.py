@@ -1,0 +1,14 @@
+"""What a divided function has learned from its earlier calls."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+
+@dataclass
+class History:
+    """The facts that one batch may not show. A rank that joins an elastic job starts without."""
+
+    # By the name of a result: a shape that has not had the rows of its part. It does not count as
+    # rows in a later batch whose parts happen to have its size.
+    shapes_without_rows: dict[str, tuple[int, ...]] = field(default_factory=dict)
