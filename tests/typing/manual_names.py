@@ -31,7 +31,7 @@ def make_batches() -> list[Batch]:
 
 dataset = make_dataset()
 own_batches = samples = make_batches()
-language_model = encoder = detector = Net()
+language_model = translator = encoder = detector = Net()
 input_ids = attention_mask = sequences = torch.ones(3)
 tokens = {"labels": input_ids}
 images = [sequences]
