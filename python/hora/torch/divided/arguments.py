@@ -89,12 +89,15 @@ class Arguments:
         return self.padding
 
     def pieces(
-        self, division: Division, own: dict[Path, Any]
+        self, leaves: Sequence[Leaf], division: Division, own: dict[Path, Any]
     ) -> Iterator[tuple[list[Any], dict[str, Any]]]:
-        """Yields the positional and keyword arguments of each piece, given this rank's rows."""
+        """Yields the positional and keyword arguments of each piece.
+
+        ``leaves`` has the dimensions of the rows, and ``own`` has this rank's rows.
+        """
         for piece in division.pieces:
             by_root: dict[Step, list[tuple[Path, Any]]] = {}
-            for leaf in self.leaves:
+            for leaf in leaves:
                 if leaf.path in own:
                     value = self._piece_of(leaf, own[leaf.path], piece)
                     if isinstance(value, torch.Tensor):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import nn
@@ -25,6 +25,7 @@ from hora.torch.divided.generators import OwnGenerators
 from hora.torch.divided.history import History
 from hora.torch.divided.join import Join, Usage
 from hora.torch.divided.model_state import buffer_check, reject_batch_norm
+from hora.torch.divided.observer import Observer, PieceArguments
 from hora.torch.divided.options import Options, Signature
 from hora.torch.divided.outputs import Outputs
 from hora.torch.divided.results import Context, version_of
@@ -84,6 +85,8 @@ class Call:
     After an error before ``join``, call ``fail``. Only the calling thread may use the object.
     """
 
+    observer: ClassVar[Observer | None] = None
+
     def __init__(self, function: Function) -> None:
         self._function = function
         self._rank, self._ranks = runtime.rank(), runtime.size()
@@ -112,9 +115,7 @@ class Call:
     # --- the stages ------------------------------------------------------------------------------
 
     @never_compile
-    def enter(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> list[tuple[list[Any], dict[str, Any]]]:
+    def enter(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterable[PieceArguments]:
         """Returns the positional and keyword arguments of each of this rank's pieces."""
         function = self._function
         watch_backward_passes(self._owner)
@@ -128,11 +129,13 @@ class Call:
         this_thread.call = self
         self._inside.callback(self._close_span)
         own = select_rows(arguments.leaves, division, self._owner, self._ties)
-        pieces = list(arguments.pieces(division, own))
+        pieces = list(arguments.pieces(arguments.leaves, division, own))
         if function.options.mask is not None:
             reject_batch_norm(entered.modules, self._inside)
         if self._ranks > 1:
             self._fingerprint(arguments, division)
+            if self.observer is not None:
+                return self.observer.pieces(arguments, division, pieces)
             self._generators = OwnGenerators(self._rank)
             self._inside.callback(self._restore_generators)
         return pieces

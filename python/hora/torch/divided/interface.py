@@ -11,7 +11,7 @@ from torch import nn
 from hora._internal import script_warnings
 from hora.errors import UsageError
 from hora.membership.detect import is_elastic
-from hora.torch.divided.call import Function, start_call
+from hora.torch.divided.call import Call, Function, start_call
 from hora.torch.divided.history import History
 from hora.torch.divided.module import DividedContainer, DividedModule
 from hora.torch.divided.options import Dims, MaskSource, Names, Options, Shares, Signature
@@ -159,5 +159,7 @@ def _divide(
             raise
         return call.join()
 
+    observer = Call.observer
+    result = divided if observer is None else observer.wrap(shared, function, divided)
     # The attributes of a compiled function would let torch.compile bypass the division.
-    return divided if is_module else functools.update_wrapper(divided, function, updated=())
+    return result if is_module else functools.update_wrapper(result, function, updated=())

@@ -60,4 +60,4 @@ def _combine(name: str, value: Any, count: Any) -> Any:
             f"{name}: an activation checkpoint inside a divided call recomputes this call, without "
             f"the other ranks. Call {name} outside the checkpointed function"
         )
-    return value
+    return value if Call.observer is None else Call.observer.undivided_total(name, value, count)

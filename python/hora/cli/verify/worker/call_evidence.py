@@ -113,12 +113,7 @@ class Experiments:
         part = self._division.part._replace(keys=list(rows))
         division = self._division._replace(part=part, pieces=[Piece(0, len(rows), widths)])
         own = {x.path: division.select(x.value, x.dim) for x in leaves if x.dim is not None}
-        arguments = self._arguments
-        before, arguments.leaves = arguments.leaves, list(leaves)
-        try:
-            ((args, kwargs),) = arguments.pieces(division, own)
-        finally:
-            arguments.leaves = before
+        ((args, kwargs),) = self._arguments.pieces(leaves, division, own)
         return self._trials.run(args, kwargs, self._whole, rows, total)
 
     def _other_dims(self) -> Iterator[dict[Path, int | None]]:

@@ -6,62 +6,48 @@ those numbers, and the script continues with the generators that the undivided f
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterator
-from types import SimpleNamespace
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
-
-from torch import nn
 
 from hora import runtime
 from hora.cli.verify.worker.call_evidence import Experiments, piece_rows
 from hora.cli.verify.worker.replay import Replay
 from hora.cli.verify.worker.seeds import created_generators
-from hora.cli.verify.worker.session import Session, patch
+from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.trials import GeneratorStates, Trials, results_of
-from hora.torch.divided import call, interface, totals
 from hora.torch.divided.arguments import Arguments
+from hora.torch.divided.call import Call
 from hora.torch.divided.division import Division
+from hora.torch.divided.observer import Definition, PieceArguments
 from hora.torch.divided.options import Options
 from hora.torch.divided.scope import enclosing_span
 
 
 def install(session: Session) -> None:
-    """Patches ``data_parallel``. On one rank, it runs the function undivided, also with a mask."""
-    calls = _Calls(session)
-    patch(interface, "_divide")(calls.divide)
-    patch(totals, "_combine")(calls.combine)
-    patch(Arguments, "pieces")(calls.pieces)
-    patch(call.Call, "enter")(calls.enter)
+    """Observes ``data_parallel``. On one rank, the function runs undivided, also with a mask."""
     if not session.task.keeps_noise:
-        shared = SimpleNamespace(restore=lambda: 0, advance=lambda _: None)
-        patch(call, "OwnGenerators")(lambda *_: shared)
+        Call.observer = _Calls(session)
 
 
 class _Calls:
-    """The replacements of the patched functions. Each gets the replaced function first."""
+    """Implements ``Observer``."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._check: _Check | None = None  # of the running call
         self._created: dict[str, list[Any]] = {}  # the generators at each function's first call
 
-    def divide(
-        self,
-        original: Callable[..., Callable[..., Any]],
-        options: Options,
-        modules: list[nn.Module],
-        function: Callable[..., Any],
+    def wrap(
+        self, shared: Definition, function: Callable[..., Any], divided: Callable[..., Any]
     ) -> Callable[..., Any]:
-        session, divided = self._session, original(options, modules, function)
-        name = type(modules[0]).__name__ if modules else getattr(function, "__name__", "function")
+        session, name, options = self._session, shared.name.partition(".")[2], shared.options
         session.uses_data_parallel = True
 
         def checked(*args: Any, **kwargs: Any) -> Any:
             if session.trial is not None or session.task.size == 1:
                 return function(*args, **kwargs)
             is_divided = runtime.is_initialized() and enclosing_span() is None
-            if not is_divided or session.task.keeps_noise or session.has_ended:
+            if not is_divided or session.has_ended:
                 return divided(*args, **kwargs)
             if name not in self._created:
                 self._created[name] = created_generators()
@@ -74,22 +60,19 @@ class _Calls:
                 check.after.restore()
             return result
 
-        return functools.update_wrapper(checked, divided)
-
-    def combine(self, original: Callable[..., Any], name: str, value: Any, count: Any) -> Any:
-        trial = self._session.trial
-        return original(name, value, count) if trial is None else trial.combine(name, value, count)
+        return checked
 
     def pieces(
-        self, original: Callable[..., Any], arguments: Arguments, division: Division, own: Any
-    ) -> Any:
-        if self._check is not None and self._check.divided is None:
-            self._check.divided = arguments, division
-        return original(arguments, division, own)
+        self, arguments: Arguments, division: Division, pieces: list[PieceArguments]
+    ) -> Iterable[PieceArguments]:
+        if self._check is None:
+            return pieces
+        self._check.divided = arguments, division
+        return self._check.with_replays(pieces)
 
-    def enter(self, original: Callable[..., Any], *args: Any) -> Any:
-        pieces = original(*args)
-        return pieces if self._check is None else self._check.with_replays(pieces)
+    def undivided_total(self, call: str, value: Any, count: Any) -> Any:
+        trial = self._session.trial
+        return value if trial is None else trial.combine(call, value, count)
 
 
 class _Check:
@@ -115,7 +98,7 @@ class _Check:
         self.after = GeneratorStates(created)
         self.divided: tuple[Arguments, Division] | None = None
 
-    def with_replays(self, pieces: list[Any]) -> Iterator[Any]:
+    def with_replays(self, pieces: list[PieceArguments]) -> Iterator[PieceArguments]:
         """Yields the arguments of each piece, after it has prepared the piece's random numbers."""
         assert self.divided is not None
         division = self.divided[1]
