@@ -73,6 +73,12 @@ def seed_generator(value: Any, seed: int) -> None:
         value.manual_seed(seed)
     elif isinstance(value, numpy.random.Generator):
         value.bit_generator.state = type(value.bit_generator)(seed).state
+    elif isinstance(value, numpy.random.RandomState):
+        kind = value.get_state(legacy=False)["bit_generator"]
+        if kind == "MT19937":
+            value.seed(seed)
+        else:  # seed() accepts only the Mersenne Twister
+            value.set_state(getattr(numpy.random, kind)(seed).state)
     else:
         value.seed(seed)
 

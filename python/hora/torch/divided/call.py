@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from typing import Any, ClassVar, NamedTuple
 
 import torch
-from torch import nn
 from torch.autograd import forward_ad
 
 from hora import _core, runtime
@@ -21,10 +20,10 @@ from hora.torch.divided.crossings import Exit, Owner
 from hora.torch.divided.division import Division, divide_by_count, divide_by_length
 from hora.torch.divided.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
 from hora.torch.divided.fingerprints import fingerprints_of, text_digest
-from hora.torch.divided.generators import OwnGenerators
+from hora.torch.divided.generators import OwnGenerators, given_generators
 from hora.torch.divided.history import History
 from hora.torch.divided.join import Join, Usage
-from hora.torch.divided.model_state import buffer_check, reject_batch_norm
+from hora.torch.divided.model_state import ModelState
 from hora.torch.divided.observer import Observer, PieceArguments
 from hora.torch.divided.options import Options, Signature
 from hora.torch.divided.outputs import Outputs
@@ -49,7 +48,7 @@ class Function(NamedTuple):
     name: str  # the prefix of the operations
     options: Options
     signature: Signature
-    modules: Sequence[nn.Module]  # the module, if the function is one
+    original: Any  # the undivided function, or its module
     history: History
 
 
@@ -58,7 +57,7 @@ class _Entered(NamedTuple):
 
     arguments: Arguments
     division: Division
-    modules: Sequence[nn.Module]  # the function's own, and those among the arguments
+    state: ModelState
 
 
 class _Left(NamedTuple):
@@ -123,20 +122,22 @@ class Call:
         self._described = arguments.describe()
         late_checks.run()
         division = self._divide(arguments)
-        given = (each.value for each in arguments.leaves if isinstance(each.value, nn.Module))
-        self._entered = entered = _Entered(arguments, division, [*function.modules, *given])
+        state = ModelState(function.name, function.original, arguments.leaves, self._owner.number)
+        self._entered = _Entered(arguments, division, state)
         self.span = self.span._replace(has_rows=bool(division.part.size))
         this_thread.call = self
         self._inside.callback(self._close_span)
         own = select_rows(arguments.leaves, division, self._owner, self._ties)
         pieces = list(arguments.pieces(arguments.leaves, division, own))
         if function.options.mask is not None:
-            reject_batch_norm(entered.modules, self._inside)
+            state.reject_batch_norm(self._inside)
         if self._ranks > 1:
             self._fingerprint(arguments, division)
+            state.prepare(self._inside)
             if self.observer is not None:
                 return self.observer.pieces(arguments, division, pieces)
-            self._generators = OwnGenerators(self._rank)
+            given = given_generators(arguments.leaves, function.options.in_dims)
+            self._generators = OwnGenerators(self._rank, given)
             self._inside.callback(self._restore_generators)
         return pieces
 
@@ -146,21 +147,20 @@ class Call:
         if self._failure is not None:  # the function has caught it
             raise self._failure
         assert self._entered is not None
-        arguments, division, modules = self._entered
+        arguments, division, state = self._entered
         options, history = self._function.options, self._function.history
         returned = Outputs(outputs, options.out_dims, self._with_totals)
         batch = self.next_collective(_END, is_last=True)
         context = Context(options, division, arguments.padding, batch, self._totals, history)
         returned.classify(context)
         self._inside.close()
-        if self._ranks > 1:
-            buffer_check.add_to(self._equal, modules, self._owner.number)
         join = Join(
             context,
             self._owner,
             self._ties,
             self._equal,
             outputs=returned,
+            state=state,
             first_node=self.span.first,
         )
         self._left = _Left(returned, join)

@@ -13,7 +13,7 @@ from hora.core.ops import reset_count
 from hora.errors import MismatchError
 from hora.torch.divided.fingerprints import Fingerprint
 
-# Takes one row of numbers per rank, and raises if they show a fault.
+# Takes the gathered rows of all ranks, and raises if they show a fault.
 Check = Callable[[list[list[float]]], None]
 
 ARGUMENT_REMEDY = (
@@ -22,11 +22,10 @@ ARGUMENT_REMEDY = (
     "Also seed each library that has its own generator, such as an augmentation library or "
     "numpy.random.default_rng(), and sort the results of os.listdir and glob. Evaluate on all "
     "ranks. Code on one rank only must call model.module, and belongs in torch.random.fork_rng() "
-    "if it draws random numbers, as every iteration over a DataLoader does"
-)
-BUFFER_REMEDY = (
-    "The function has computed it from one rank's rows. Compute the update with hvd.batch_sum or "
-    "hvd.batch_mean, or after the call from a result. Register a cache with persistent=False"
+    "if it draws random numbers, as every iteration over a DataLoader does. A thread that "
+    "prefetches batches during a call gets the call's random numbers, so give it its own, as in "
+    "DataLoader(..., generator=torch.Generator().manual_seed(0)). If a trainer, such as Lightning "
+    "or Accelerate, already divides the batches, remove data_parallel"
 )
 
 
@@ -42,20 +41,11 @@ class EqualValues:
     def add(self, subject: str, remedy: str, fingerprint: Fingerprint) -> None:
         """Adds the fingerprint of a value."""
         if isinstance(fingerprint, torch.Tensor):
-            self.add_all([subject], remedy, fingerprint[None])
+            self._on_gpu.append(fingerprint[None])
+            self._gpu_labels.append((subject, remedy))
         else:
             self.on_host.append(fingerprint)
             self._host_labels.append((subject, remedy))
-
-    def add_all(self, subjects: Sequence[str], remedy: str, fingerprints: torch.Tensor) -> None:
-        """Adds a vector of fingerprints."""
-        labels = [(each, remedy) for each in subjects]
-        if fingerprints.is_cuda:
-            self._on_gpu.append(fingerprints)
-            self._gpu_labels += labels
-        else:
-            self.on_host += fingerprints.tolist()
-            self._host_labels += labels
 
     def subjects(self) -> list[str]:
         """Returns the subjects, which must be the same on all ranks."""

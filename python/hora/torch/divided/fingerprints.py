@@ -189,10 +189,23 @@ def _on_host(chunks: Iterable[torch.Tensor], tolerance: float) -> float:
         if not math.isfinite(numpy.vdot(array := short.numpy(), array)):
             short = _shortened(finite(flat.float()))
         shorts.append(short)
-    array = _joined(shorts).numpy()
-    norm = math.sqrt(array.dot(array)) + _SMALLEST_NORM
+    return _of_vector(_joined(shorts).numpy(), tolerance)
+
+
+def _of_vector(array: NDArray[numpy.float64], tolerance: float) -> float:
+    """Returns NaN if the vector is not finite."""
+    if not math.isfinite(squares := numpy.vdot(array, array)):
+        return math.nan
+    norm = math.sqrt(squares) + _SMALLEST_NORM
     projection = float(array.dot(_weights(len(array))))
     return (projection / norm + math.log(norm)) / tolerance
+
+
+def of_elements(elements: torch.Tensor, tolerance: float) -> float:
+    """Returns the fingerprint of a short real vector on the host, in a few microseconds."""
+    copy = elements.to(torch.float64, copy=True)  # numpy() would forbid resizing the original
+    result = _of_vector(copy.numpy(), tolerance)
+    return _of_vector(finite(copy).numpy(), tolerance) if math.isnan(result) else result
 
 
 def of_rows(rows: torch.Tensor, tolerance: float) -> torch.Tensor:

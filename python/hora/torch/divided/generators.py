@@ -2,6 +2,9 @@
 
 The seeds are a function of the script's generators and of the rank, so they need no state of their
 own. A recomputation of the call, which restores the generators, thus draws the same numbers.
+
+The replaced generators are the global ones and those among the arguments. Any other one stays
+shared, because a function may draw from it once per batch, as LayerDrop does.
 """
 
 from __future__ import annotations
@@ -11,19 +14,25 @@ import functools
 import operator
 import random
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any, Protocol
 
 import numpy
 import torch
 
+from hora.torch.divided.arguments import Leaf
+from hora.torch.divided.options import Dims, dim_of
+from hora.torch.generators import Generator, generator_of, seed_generator
+
 _SEED_LIMIT = 1 << 32
 _TWISTER_WORDS = 625  # the key, and the position in it
 _RANK_STEP = 0x9E3779B1  # odd, so that the seeds of all ranks differ
+_GPU_BIT = 3  # follows those of the global generators on the host
+_LAST_BIT = 52  # the header has float64 numbers. All further generators share this bit
 
 
 class _Replacement(Protocol):
-    """Replaces the state of one global generator, from its construction until ``restore``."""
+    """Replaces the state of one generator, from its construction until ``restore``."""
 
     def restore(self) -> bool:
         """Restores the script's state, and returns whether the call has drawn a number."""
@@ -32,30 +41,63 @@ class _Replacement(Protocol):
         """Draws from the script's state, so that the next call gets another seed."""
 
 
-class OwnGenerators:
-    """Seeds the global generators for this rank, from its construction until ``restore``."""
+def given_generators(leaves: Iterable[Leaf], in_dims: Dims) -> list[Any]:
+    """Returns the generators among the arguments, except those for which ``in_dims`` has None."""
+    found = (x for x in leaves if x.dim is None and generator_of(x.value) is not None)
+    own = (each.value for each in found if dim_of("in_dims", in_dims, each.path) is not None)
+    return list({id(each): each for each in own}.values())
 
-    def __init__(self, rank: int) -> None:
+
+class OwnGenerators:
+    """Seeds the generators for this rank, from its construction until ``restore``."""
+
+    def __init__(self, rank: int, given: Iterable[Any]) -> None:
+        """``given`` is the result of ``given_generators``."""
         offset = rank * _RANK_STEP
-        self._generators: list[_Replacement] = [
-            _Python(offset),
-            _NumPy(offset),
-            _Torch(torch.default_generator, offset),
-        ]
+        on_host = _Python(offset), _NumPy(offset), _Torch(torch.default_generator, offset)
+        self._generators: list[tuple[int, _Replacement]] = list(enumerate(on_host))  # with its bit
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            # A new seed makes the next cuDNN RNN with dropout wait for the GPU and rebuild its
+            # state. graphsafe_set_state would avoid that, but the RNN would then keep one state
+            # inside and outside the calls, and in their recomputations.
             gpu = torch.cuda.default_generators[torch.cuda.current_device()]
-            self._generators.append(_Torch(gpu, offset))
+            self._generators.append((_GPU_BIT, _Torch(gpu, offset)))
+        for bit, each in enumerate(given, _GPU_BIT + 1):
+            kind = _Torch if isinstance(each, torch.Generator) else _Given
+            self._generators.append((min(bit, _LAST_BIT), kind(each, offset)))
 
     def restore(self) -> int:
         """Restores the script's states. Returns one bit for each generator that has been used."""
-        return sum(each.restore() << index for index, each in enumerate(self._generators))
+        # An argument may share its state with an earlier generator.
+        return sum({each.restore() << bit for bit, each in reversed(self._generators)})
 
     def advance(self, used_by_rank: Collection[int]) -> None:
         """Advances each generator that any rank has used, given all results of ``restore``."""
         used = functools.reduce(operator.or_, used_by_rank)
-        for index, each in enumerate(self._generators):
-            if used >> index & 1:
+        for bit, each in self._generators:
+            if used >> bit & 1:
                 each.advance()
+
+
+class _Given:
+    """A generator of NumPy or ``random`` among the arguments."""
+
+    def __init__(self, value: Any, offset: int) -> None:
+        generator = generator_of(value)
+        assert generator is not None
+        self._value = value
+        self._generator: Generator = generator
+        self._shared = generator.get_state()
+        seed_generator(value, (int(value.random() * _SEED_LIMIT) + offset) % _SEED_LIMIT)
+        self._own = generator.get_state()
+
+    def restore(self) -> bool:
+        has_drawn: bool = self._generator.get_state() != self._own
+        self._generator.set_state(self._shared)
+        return has_drawn
+
+    def advance(self) -> None:
+        self._value.random()
 
 
 class _Torch:

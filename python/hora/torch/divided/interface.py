@@ -67,9 +67,10 @@ def data_parallel(
     return all that the script uses. It combines rows with ``batch_mean`` and ``batch_sum``.
 
     The call is collective. Inside it, each rank draws its own random numbers from PyTorch, NumPy
-    and ``random``. If the function raises on one rank, all ranks raise. The function runs undivided
-    before ``init()``, inside another divided call, and under the transforms of ``torch.func`` or
-    forward-mode differentiation.
+    and ``random``: from the global generators, and from those among the arguments, unless
+    ``in_dims`` gives them None. Other generators stay shared. If the function raises on one rank,
+    all ranks raise. The function runs undivided before ``init()``, inside another divided call, and
+    under the transforms of ``torch.func`` or forward-mode differentiation.
 
     The result for a module has the attributes and the ``state_dict`` keys of the original. Its
     attribute ``module`` and its other methods run undivided. Without ``function``, the result is a
@@ -108,7 +109,7 @@ def data_parallel(
     Raises:
         UsageError: An option is invalid. A call raises it if its arguments have different numbers
             of rows, or if ``mask`` cuts labels.
-        MismatchError: In a call, the ranks' arguments or persistent buffers differ.
+        MismatchError: In a call, the ranks' arguments, parameters or persistent buffers differ.
     """
     options = Options(
         in_dims, out_dims, mask, padded, padded_results, pieces, shares, stride, set()
@@ -142,7 +143,8 @@ def _divide(
     original: Any = getattr(function, "_orig_mod", function)  # torch.compile hides the signature
     name = type(original).__name__ if is_module else getattr(function, "__name__", "function")
     signature = Signature.of(original.forward if is_module else function)
-    shared = Function(f"data_parallel.{name}", options, signature, modules, History())
+    root = modules[0] if modules else function
+    shared = Function(f"data_parallel.{name}", options, signature, root, History())
 
     @never_compile_frame
     def divided(*args: Any, **kwargs: Any) -> Any:

@@ -16,7 +16,7 @@ from hora.torch.divided import embeddings, reports
 from hora.torch.divided.crossings import Captured, Exit, Owner
 from hora.torch.divided.equal_values import EqualValues
 from hora.torch.divided.fingerprints import text_digest
-from hora.torch.divided.local_gradients import fingerprint_of_trained
+from hora.torch.divided.model_state import ModelState
 from hora.torch.divided.outputs import Outputs
 from hora.torch.divided.reach import Reach
 from hora.torch.divided.results import Context, Received
@@ -79,6 +79,7 @@ class Join:
         equal: EqualValues,
         *,
         outputs: Outputs,
+        state: ModelState,
         first_node: int,
     ) -> None:
         """Computes what this rank sends. Does not communicate."""
@@ -96,11 +97,9 @@ class Join:
         if len(self._division.pieces) > 1 and not has_lists:
             embeddings.share_dense_gradients(reach.nodes_of_type(embeddings.NODE_TYPE))
         earlier = sorted((each.owner.number, each.index) for each in reach.earlier)
-        self._captured = [
-            reach.has_others,
-            text_digest(repr(earlier)),
-            *fingerprint_of_trained(reach.leaves, self._owner.number),
-        ]
+        self._captured = [reach.has_others, text_digest(repr(earlier))]
+        self._state = state
+        self._sample = state.sample(reach.leaves)
 
     def exchange(self, usage: Usage) -> Exchanged:
         """Exchanges the results, and runs the checks. Collective."""
@@ -114,6 +113,8 @@ class Join:
         tensors.insert(0, torch.frombuffer(header, dtype=next(dtypes, torch.uint8)))
         if (gpu_row := equal.gpu_row()) is not None:
             tensors.append(gpu_row)
+        gpu = next((each.device for each in tensors if each.is_cuda), None)
+        tensors += self._sample.tensors(tensors[0].dtype, gpu)
         objects = [each.objects for each in results if each.objects is not None]
         names = [path_text("", each) for each in self._outputs.paths]
         layout = names, [each.layout for each in results], equal.subjects(), len(header)
@@ -130,11 +131,13 @@ class Join:
         gathered = [None if each.rows is None else next(rows) for each in results]
         try:
             equal.check_on_host(headers.fingerprints)
+            if gpu_row is not None:
+                equal.check_later(next(rows).whole)
+            self._sample.check(*rows)
         except MismatchError as error:
             self._explain(error, has_cause=True)
-        if gpu_row is not None:
-            equal.check_later(next(rows).whole)
         self._adopt_captured(*headers.captured)
+        self._state.finish(self._batch.part.size)
         masks = self._ties.decode(headers.masks)
         return Exchanged(Usage(*headers.usage), gathered, headers.digests, masks)
 
@@ -170,24 +173,13 @@ class Join:
     ) -> list[torch.Tensor]:
         return Exit(self._owner, select, factor).attach(values, sources, tokens)[0]
 
-    def _adopt_captured(
-        self, has_others: Column, earlier: Column, identifiers: Column, values: Column
-    ) -> None:
+    def _adopt_captured(self, has_others: Column, earlier: Column) -> None:
         """Checks the values that the function has read without getting them as arguments."""
         if len(set(earlier)) > 1:
             raise MismatchError(
                 "data_parallel: the function uses the result of an earlier divided call on some "
                 "ranks only, and has not got it as an argument. Pass it as an argument, with the "
                 "item None in in_dims if every part needs all of its rows"
-            )
-        if len(set(identifiers)) == 1 and max(values) - min(values) >= 1:
-            raise MismatchError(
-                "data_parallel: a trainable tensor that the function reads differs between the "
-                "ranks, because no wrapped optimizer averages its gradient. Write optimizer = "
-                "hvd.wrap_optimizer(optimizer, model). If the script updates a model without an "
-                "optimizer, write optimizer = hvd.wrap_optimizer(torch.optim.SGD("
-                "model.parameters()), model), and do not call step(). If it updates a single "
-                "tensor, pass it as an argument with the item None in in_dims"
             )
         for crossing in self._reach.earlier:
             if isinstance(crossing, Exit):

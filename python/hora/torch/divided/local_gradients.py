@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import weakref
 from collections.abc import Sequence
-from typing import Any
 
 import torch
-from torch.utils.weak import WeakIdKeyDictionary
 
 from hora import runtime
 from hora.errors import UsageError
-from hora.torch.divided.fingerprints import text_digest
-from hora.torch.divided.model_state import sample_fingerprints
-from hora.torch.operations.checksums import checksum
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.usage_errors import is_in_ddp
@@ -23,8 +17,6 @@ from hora.torch_patches.optimizer_steps import patch_steps
 
 # The gradients that cover only this rank's rows, by the id of their parameter.
 _gradients: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
-# Identifies each tensor with such a gradient across the ranks, by its values before any update.
-_first_checksums: Any = WeakIdKeyDictionary()
 
 
 def record(leaves: Sequence[torch.Tensor]) -> None:
@@ -36,21 +28,6 @@ def record(leaves: Sequence[torch.Tensor]) -> None:
     for leaf in leaves:
         if id(leaf) not in averaged and leaf.grad is not None:
             _gradients[id(leaf)] = leaf.grad
-            if leaf.is_cpu and leaf not in _first_checksums:
-                _first_checksums[leaf] = checksum(leaf)
-
-
-def fingerprint_of_trained(leaves: Sequence[torch.Tensor], number: int) -> tuple[float, float]:
-    """Returns an identifier and a fingerprint of the leaves that the script may update itself.
-
-    The ranks may have used different leaves. ``number`` selects the elements to compare.
-    """
-    found = [each for each in leaves if each in _first_checksums] if _first_checksums else []
-    if not found:
-        return 0.0, 0.0
-    samples = sample_fingerprints([(str(i), each) for i, each in enumerate(found)], number)
-    total = sum(each.sum().item() for _, each in samples) / math.sqrt(len(found))
-    return text_digest(repr([_first_checksums[each] for each in found])), total
 
 
 @never_compile

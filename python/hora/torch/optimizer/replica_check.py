@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from numbers import Real
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch.cuda import OutOfMemoryError
@@ -41,6 +41,16 @@ _BROADCAST_ADVICE = (
     "Call hvd.broadcast_parameters(model, root_rank) before training and after join(), and change "
     "parameters in the same way on all ranks. Different processors can also round differently"
 )
+DIVIDED_CALL_REMEDY = (
+    "A divided call needs the same parameters on all ranks. Call hvd.set_seed(0) before the script "
+    "creates the model, and give all ranks the same learning rate. Embedding(max_norm=...) changes "
+    "the rows that it reads, so call that layer on the whole batch before each divided call, under "
+    "torch.no_grad(). Initialize a layer that depends on data, such as ActNorm, with one call of "
+    "model.module on a whole batch. With LocalSGD or Gossip, train with hvd.wrap_loader, and call "
+    "optimizer.flush() before a divided call"
+)
+_ROUNDING = 1e-4  # relative to a parameter's norm
+_ROUNDING_OF_16_BITS = 1e-2
 
 
 class ReplicaCheck:
@@ -50,9 +60,15 @@ class ReplicaCheck:
     a new group. Only allreduce is used, so ranks that have joined are left out. From step 3 on, a
     comparison does not wait for the GPUs: it is made in the first step that has their checksums.
 
+    A difference is a warning. If divided calls read the tensors, it is instead an error, unless
+    rounding explains it.
+
     Attributes:
         steps: The number of steps so far, including those of an earlier check.
+        is_read_by_divided_calls: Returns whether that holds for any tensor with these IDs.
     """
+
+    is_read_by_divided_calls: ClassVar[Callable[[set[int]], bool]] = staticmethod(lambda _: False)
 
     def __init__(
         self, op_name: str, process_set: ProcessSet, steps: int, call: str = "DistributedOptimizer"
@@ -66,9 +82,9 @@ class ReplicaCheck:
         self._warnings_before = DivergenceWarning.issued
 
     def step(self, replicas: Callable[[], NamedTensors], optimizer: torch.optim.Optimizer) -> None:
-        """Counts a step. If a check is due, warns once if ``replicas()`` differ. Collective.
+        """Counts a step. If a check is due, reports once if ``replicas()`` differ. Collective.
 
-        The warning names a hyperparameter of the wrapped ``optimizer`` that differs, if any does.
+        The message names a hyperparameter of the wrapped ``optimizer`` that differs, if any does.
         """
         self.steps += 1
         if self._pending is None:
@@ -89,11 +105,33 @@ class ReplicaCheck:
         self._pending = self._pending if high == _UNKNOWN else None
         if high in (_UNKNOWN, _OUT_OF_MEMORY, -low):
             return
-        sums = checksums.tolist()
+        self._report(names, checksums.tolist(), dict(replicas()), optimizer)
+
+    def _report(
+        self,
+        names: list[str],
+        sums: list[int],
+        tensors: dict[str, torch.Tensor],
+        optimizer: torch.optim.Optimizer,
+    ) -> None:
         order = sorted(range(len(names)), key=names.__getitem__)  # the same on all ranks
+        is_read = ReplicaCheck.is_read_by_divided_calls(set(map(id, tensors.values())))
+        (is_error,) = self._maximum([is_read])
+        if is_error:
+            bounds = self._maximum([sign * sums[i] for i in order for sign in (1, -1)])
+            for index, high, low in zip(order, bounds[::2], bounds[1::2], strict=True):
+                if high == -low or not self._exceeds_rounding(tensors.get(names[index])):
+                    sums[index] = -1
+            if max(sums) < 0:
+                return
         difference = describe_difference(names, sums, order, self._process_set, self._maximum)
         values = hyperparameters_of(optimizer)
         advice = describe_hyperparameters(values, self._process_set, self._maximum)
+        if is_error:
+            raise MismatchError(
+                f"{self._call}: the ranks train different models: {difference}. "
+                f"{advice or DIVIDED_CALL_REMEDY}"
+            )
         if DivergenceWarning.issued == self._warnings_before:
             warn(
                 f"{self._call}: the ranks train different models: {difference}. "
@@ -101,6 +139,19 @@ class ReplicaCheck:
                 "intended",
                 DivergenceWarning,
             )
+
+    def _exceeds_rounding(self, tensor: torch.Tensor | None) -> bool:
+        """Returns whether the ranks' values differ by more than rounding. Collective."""
+        if tensor is None:  # the script has removed it since its checksum
+            return False
+        own = tensor.detach()
+        own = torch.view_as_real(own.resolve_conj()) if own.is_complex() else own
+        largest = own.clone(memory_format=torch.contiguous_format)
+        name = f"{self._op_name}.values"
+        allreduce_(largest, name=name, op=ReduceOp.MAX, process_set=self._process_set)
+        tolerance = _ROUNDING if own.element_size() > 2 else _ROUNDING_OF_16_BITS
+        distance, norm = (torch.linalg.vector_norm(x.float()) for x in (largest.sub_(own), own))
+        return bool(self._maximum([not distance <= tolerance * norm])[0])
 
     def _maximum(self, numbers: Sequence[int]) -> list[int]:
         return allreduce_max(numbers, self._process_set, self._op_name)

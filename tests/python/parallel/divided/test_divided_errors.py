@@ -262,7 +262,7 @@ def test_captured_tensor_that_the_script_updates_itself(hvd):
     call, inputs = hvd.data_parallel(lambda x: x * shift), torch.randn(4, 2)
     call(inputs).sum().backward()
     shift.data -= shift.grad
-    with pytest.raises(hvd.MismatchError, match="pass it as an argument with the item None"):
+    with pytest.raises(hvd.MismatchError, match="the tensor 'shift' has other values"):
         call(inputs)
 
 
@@ -278,7 +278,7 @@ def test_model_that_the_script_updates_itself_needs_a_wrapped_optimizer(hvd, has
     model, batches = nn.Linear(2, 2), torch.randn(3, 7, 2)
     reference = copy.deepcopy(model)
     if not has_optimizer:
-        with pytest.raises(hvd.MismatchError, match=r"without an optimizer.*SGD.*not call step"):
+        with pytest.raises(hvd.MismatchError, match="the parameter 'weight' has other values"):
             train(hvd.data_parallel(model))
         return
     _optimizer = wrapped(hvd, model)
@@ -297,7 +297,7 @@ def test_model_that_the_script_updates_itself_beside_a_wrapped_optimizer(hvd):
     call = hvd.data_parallel(experts[0])
     call(inputs).sum().backward()
     experts[0].weight.data -= experts[0].weight.grad
-    with pytest.raises(hvd.MismatchError, match="updates a model without an optimizer"):
+    with pytest.raises(hvd.MismatchError, match="the parameter 'weight' has other values"):
         call(inputs)
 
 

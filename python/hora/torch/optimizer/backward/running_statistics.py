@@ -30,7 +30,7 @@ MISMATCH_REMEDY = (
     "wrap_optimizer on all ranks"
 )
 
-_NAMES = ("running_mean", "running_var", "num_batches_tracked")
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 _form_of = attrgetter("device", "dtype", "shape")
 # A write through this alias keeps the version, so a graph that has saved the tensor stays valid.
 _alias_of = attrgetter("data")
@@ -55,8 +55,7 @@ class RunningStatistics:
         self.is_stale = False
         self._model: WeakModel | None = None  # a copy of the optimizer knows only the layers
         self._references: dict[str, weakref.ref[nn.Module]] = {}  # their callbacks release layers
-        self._forms: list[Any] = []
-        self._packs: list[_Pack] = []
+        self._packs = Packs()
         self._in_flight: list[_Started] = []
         self._group = -1  # the reset_count of the exchange in flight
 
@@ -81,7 +80,7 @@ class RunningStatistics:
                 for path in [x for x in self._layers if not root or f"{x}.".startswith(f"{root}.")]:
                     del self._references[path], self._layers[path]
             for path, module in _named_modules(part, root):
-                if (buffers := _buffers_of(module)) is not None:
+                if (buffers := statistics_of(module)) is not None:
                     self._layers[path] = buffers
                     release = partial(_release, self._layers, path, sys.is_finalizing)
                     self._references[path] = weakref.ref(module, release)
@@ -128,7 +127,29 @@ class RunningStatistics:
     ) -> list[_Started]:
         if not (layers := self.layers) or process_set.size() == 1:
             return []
-        by_name = (map(dict.get, layers, repeat(key)) for key in _NAMES)
+        weight = 1.0 if reducer.weight is None else reducer.weight
+        weight = weight if 0 < weight < math.inf else 0.0  # the gradients report an invalid one
+        return self._packs.start(f"{reducer.prefix}{name}", layers, weight, process_set)
+
+
+class Packs:
+    """The memory in which the statistics of some layers are averaged. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._forms: list[Any] = []
+        self._packs: list[_Pack] = []
+
+    def average(
+        self, name: str, layers: list[Buffers], weight: float, process_set: ProcessSet
+    ) -> None:
+        """Stores the averages, in which this rank has ``weight``. Collective."""
+        _store(self.start(name, layers, weight, process_set))
+
+    def start(
+        self, name: str, layers: list[Buffers], weight: float, process_set: ProcessSet
+    ) -> list[_Started]:
+        """Starts one exchange for each device."""
+        by_name = (map(dict.get, layers, repeat(key)) for key in STATISTICS)
         buffers: list[Any] = list(chain.from_iterable(by_name))
         # The exact type excludes None and the buffers of a lazy layer that has not run yet.
         tensors = list(compress(buffers, map(is_, map(type, buffers), repeat(torch.Tensor))))
@@ -136,11 +157,9 @@ class RunningStatistics:
             devices = dict.fromkeys(each.device for each in tensors if not each.is_meta)
             self._packs = [_Pack(tensors, device) for device in devices]
             self._forms = forms
-        weight = 1.0 if reducer.weight is None else reducer.weight
-        weight = weight if 0 < weight < math.inf else 0.0  # the gradients report an invalid one
         aliases = list(map(_alias_of, tensors))
         return [
-            pack.start(f"{reducer.prefix}{name}.{index}", aliases, weight, process_set)
+            pack.start(f"{name}.{index}", aliases, weight, process_set)
             for index, pack in enumerate(self._packs)
         ]
 
@@ -244,7 +263,7 @@ def _named_modules(
             yield from _named_modules(child, f"{path}.{name}" if path else name, ancestors)
 
 
-def _buffers_of(module: nn.Module) -> Buffers | None:
+def statistics_of(module: nn.Module) -> Buffers | None:
     """Returns the buffers of a normalization layer, and None for any other module."""
     if isinstance(module, _NormBase):
         return module._buffers
@@ -260,5 +279,5 @@ def _release(layers: dict[Any, Buffers], path: str, at_exit: Callable[[], bool],
     because a layer that has replaced it may share that memory.
     """
     if not at_exit():  # Python may have cleared this module
-        buffers = ((name, layers[path].get(name)) for name in _NAMES)
+        buffers = ((name, layers[path].get(name)) for name in STATISTICS)
         layers[path] = {name: each.data for name, each in buffers if type(each) is torch.Tensor}

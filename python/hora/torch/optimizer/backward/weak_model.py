@@ -14,6 +14,10 @@ class WeakModel:
     def __init__(self, model: nn.Module) -> None:
         self._modules = WeakValueDictionary(model.named_modules())  # parents precede children
 
+    def modules(self) -> list[nn.Module]:
+        """Returns all modules that are alive."""
+        return list(self._modules.values())
+
     def parts(self) -> Iterator[tuple[str, nn.Module]]:
         """Yields the outermost modules that are alive, with their paths in the model."""
         prefix = None  # of the paths below the last part

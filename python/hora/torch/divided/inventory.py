@@ -1,0 +1,148 @@
+"""The parameters, buffers and special layers of the models of a divided call."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.nn.modules.lazy import LazyModuleMixin
+
+from hora.torch.optimizer.backward.passes import all_passes
+from hora.torch.optimizer.backward.running_statistics import STATISTICS, Packs, statistics_of
+
+_ITEMS_PER_CALL = 8  # a model with n modules and tensors is searched again after n / 8 calls
+TENSORS_PER_CALL = 4  # of each kind
+TENSORS_IN_FIRST_CALL = 1024
+
+Layer = weakref.ref[nn.Module]
+
+
+class Slot(NamedTuple):
+    """The place of a tensor. ``to()`` and assignments replace the tensor itself."""
+
+    layer: Layer
+    prefix: str  # the path of the layer
+    name: str
+    kind: str  # "parameter", "buffer" or "running statistic"
+
+
+class NormLayers(NamedTuple):
+    """The normalization layers whose running statistics the calls may average."""
+
+    after_call: list[Layer]  # no optimizer averages them
+    before_eval: list[Layer]  # these, and those that step() averages
+
+
+class Inventory:
+    """Lists the contents of some models, which it holds weakly. Not thread-safe.
+
+    The search of a large model is repeated only now and then, so the lists may lack a new layer.
+
+    Attributes:
+        parameter_ids: The IDs of all parameters.
+        norm_layers: PyTorch's normalization layers, with their paths.
+        lazy_layers: The modules that have not created their parameters yet.
+        packs: The memory in which the running statistics are averaged.
+    """
+
+    def __init__(self, models: Mapping[str, nn.Module]) -> None:
+        self.parameter_ids: set[int] = set()
+        self.norm_layers: dict[Layer, str] = {}
+        self.lazy_layers: list[Layer] = []
+        self.packs = Packs()
+        self._models = {name: weakref.ref(each) for name, each in models.items()}
+        self._slots: tuple[list[Slot], ...] = ()  # of each kind
+        self._in_ddp: set[Layer] = set()
+        self._averaged: tuple[list[int], NormLayers] | None = None  # for these optimizers
+        self._calls_until_search = 0
+        self._is_new = True  # no sample has followed the last change of the number of tensors
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether all models still exist."""
+        return all(each() is not None for each in self._models.values())
+
+    def count_call(self) -> None:
+        """Searches the models if that is due."""
+        self._calls_until_search -= 1
+        if self._calls_until_search >= 0:
+            return
+        counts = list(map(len, self._slots))
+        self._slots, self.lazy_layers, self._averaged = ([], [], []), [], None
+        self.parameter_ids, self.norm_layers, self._in_ddp = set(), {}, set()
+        seen: set[int] = set()
+        for name, model in self._models.items():
+            self._add(model(), f"{name}." if len(self._models) > 1 else "", seen)
+        self._calls_until_search = (len(seen) + sum(map(len, self._slots))) // _ITEMS_PER_CALL
+        self._is_new |= counts != list(map(len, self._slots))
+
+    def _add(self, module: Any, prefix: str, seen: set[int]) -> None:
+        # The plain tensors of FSDP1 are the shards of this rank.
+        if id(module._modules) in seen or type(module).__name__ == "FullyShardedDataParallel":
+            return
+        seen.add(id(module._modules))  # a divided module shares it with its original
+        layer = weakref.ref(module)
+        parameters, buffers, statistics = self._slots
+        for name, parameter in module._parameters.items():
+            if parameter is not None and id(parameter) not in self.parameter_ids:
+                self.parameter_ids.add(id(parameter))
+                parameters.append(Slot(layer, prefix, name, "parameter"))
+        if own := module._buffers.items():
+            if is_norm := statistics_of(module) is not None:
+                self.norm_layers[layer] = prefix[:-1]
+            for name, _ in own:
+                if is_norm and name in STATISTICS:
+                    statistics.append(Slot(layer, prefix, name, "running statistic"))
+                elif name not in module._non_persistent_buffers_set:
+                    buffers.append(Slot(layer, prefix, name, "buffer"))
+        if is_uninitialized(module):
+            self.lazy_layers.append(layer)
+        for name, child in module._modules.items():
+            if child is not None:
+                self._add(child, f"{prefix}{name}.", seen)
+        if isinstance(module, nn.parallel.DistributedDataParallel) and module.broadcast_buffers:
+            self._in_ddp.update(map(weakref.ref, module.modules()))
+
+    def sample(self, number: int) -> Iterator[tuple[Slot, torch.Tensor]]:
+        """Yields the tensors that the call with this number compares."""
+        count = TENSORS_IN_FIRST_CALL if self._is_new else TENSORS_PER_CALL
+        self._is_new = False
+        for slots in self._slots:
+            for slot in slots[every_nth(len(slots), count, number)]:
+                layer = slot.layer()
+                if layer is None or (slot.kind == "running statistic" and layer.training):
+                    continue
+                tensors = layer._parameters if slot.kind == "parameter" else layer._buffers
+                if slot.name in tensors and (tensor := tensors[slot.name]) is not None:
+                    yield slot, tensor
+
+    def averaged_layers(self) -> NormLayers:
+        """Returns the layers to average. DDP and ``average_running_stats=False`` exclude some."""
+        wrapped = [(each.model, each) for each in all_passes() if each.model is not None]
+        key = [id(model) for model, _ in wrapped]
+        if self._averaged is None or self._averaged[0] != key:
+            in_step: set[Layer] = set()
+            excluded: set[Layer] = set()
+            for model, passes in wrapped:
+                is_averaged = passes.statistics.layers and not passes.reducer.set_id
+                (in_step if is_averaged else excluded).update(map(weakref.ref, model.modules()))
+            excluded = (excluded - in_step) | self._in_ddp
+            layers = [each for each in self.norm_layers if each not in excluded]
+            self._averaged = key, NormLayers([x for x in layers if x not in in_step], layers)
+        return self._averaged[1]
+
+
+def is_uninitialized(module: Any) -> bool:
+    """Returns whether a lazy module has still to create its parameters."""
+    is_lazy = isinstance(module, LazyModuleMixin)
+    return is_lazy and bool(module.has_uninitialized_params())
+
+
+def every_nth(length: int, count: int, number: int) -> slice:
+    """Selects at most ``count`` of ``length`` items. Consecutive numbers select all in turn."""
+    stride = -(-length // count) | 1
+    # The second term shifts each round, because a step may have a multiple of ``stride`` calls.
+    return slice((number + number // stride) % stride, None, stride)

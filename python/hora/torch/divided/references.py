@@ -1,0 +1,165 @@
+"""Finds the modules and the trainable tensors to which a divided function refers by name.
+
+The search reads the function's closure, its defaults and the global variables in its code. From
+there, it follows the attributes that this code names, the items of containers, and the functions
+and methods of the same source file. It runs no code of the script.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+from torch import nn
+
+from hora.torch.divided.module import DividedModule
+
+_MAX_DEPTH = 5
+_MAX_ITEMS = 16  # a longer container is data, unless its first item is a module or is trainable
+_DATA = (int, float, str, bytes, type(None), type, ModuleType, numpy.ndarray)
+
+
+class _Names(NamedTuple):
+    """The names that a function's code reads, including the code of its inner functions."""
+
+    variables: tuple[str, ...] = ()  # the global ones
+    attributes: tuple[str, ...] = ()
+
+
+_NO_NAMES = _Names()
+
+
+class References:
+    """The result of one search.
+
+    Attributes:
+        modules: The modules, by the expression that leads to them.
+        tensor_names: The expression for each leaf tensor that needs a gradient, by its ``id``.
+    """
+
+    def __init__(self, function: Any, arguments: Iterable[tuple[str, Any]]) -> None:
+        """Searches from the function, and from its named arguments that have no rows."""
+        self.modules: dict[str, nn.Module] = {}
+        self.tensor_names: dict[int, str] = {}
+        self._names: set[str] = set()
+        self._seen: set[tuple[int, int]] = set()
+        self._file: str | None = None  # that of the first function with code
+        self._first = _NO_NAMES  # of that function
+        self._visit("", function, _NO_NAMES, _MAX_DEPTH)
+        for name, value in arguments:
+            self._visit(name, value, self._first, _MAX_DEPTH)
+
+    def _visit(self, name: str, value: Any, names: _Names, depth: int) -> None:
+        """``names`` belong to the code that uses ``value``."""
+        kind = type(value)  # isinstance would run the code of a proxy
+        if issubclass(kind, _DATA):
+            return
+        if issubclass(kind, nn.Module):
+            module = value.module if issubclass(kind, DividedModule) else value
+            if self._is_new(module):
+                self.modules[self._unique(name or type(module).__name__)] = module
+        elif issubclass(kind, torch.Tensor):
+            if _is_trainable(value) and self._is_new(value):
+                self.tensor_names[id(value)] = self._unique(name)
+        elif depth and self._is_new(value, names):
+            for each in self._parts(name, value, names):
+                self._visit(*each, depth - 1)
+
+    def _is_new(self, value: Any, names: _Names | None = None) -> bool:
+        count = len(self._seen)
+        self._seen.add((id(value), id(names)))
+        return len(self._seen) > count
+
+    def _unique(self, name: str) -> str:
+        name = f"{name}#{len(self._names)}" if name in self._names else name
+        self._names.add(name)
+        return name
+
+    def _parts(self, name: str, value: Any, names: _Names) -> Iterator[tuple[str, Any, _Names]]:
+        kind = type(value)
+        if kind is FunctionType:
+            yield from self._of_function(value)
+        elif kind is MethodType:
+            yield from self._of_method(name or "self", value.__self__, value.__func__)
+        elif kind is functools.partial:
+            yield name, value.func, names
+            for key, each in (*enumerate(value.args), *value.keywords.items()):
+                yield f"args[{key}]" if type(key) is int else key, each, self._first
+        elif kind in (list, tuple, dict):
+            items = value.values() if kind is dict else value
+            if len(value) <= _MAX_ITEMS or _is_state(next(iter(items))):
+                for key, each in list(value.items() if kind is dict else enumerate(value)):
+                    yield f"{name}[{key!r}]" if type(key) in (int, str) else name, each, names
+        else:
+            yield from self._of_object(name or "self", value, names)
+
+    def _of_function(self, function: Any) -> Iterator[tuple[str, Any, _Names]]:
+        function = _unwrapped(function)
+        if type(function) is not FunctionType:
+            yield "", function, _NO_NAMES
+            return
+        code = function.__code__
+        names = _names_in(code)
+        if self._file is None:
+            self._file, self._first = code.co_filename, names
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # the variable has no value yet
+                yield name, cell.cell_contents, names
+        if code.co_filename == self._file:
+            for name in names.variables:
+                yield name, function.__globals__.get(name), names
+            parameters = reversed(code.co_varnames[: code.co_argcount])
+            for name, value in zip(parameters, reversed(function.__defaults__ or ()), strict=False):
+                yield name, value, names
+
+    def _of_method(self, name: str, owner: Any, method: Any) -> Iterator[tuple[str, Any, _Names]]:
+        method, names = _unwrapped(method), _NO_NAMES
+        if type(method) is FunctionType and self._file in (None, method.__code__.co_filename):
+            names = _names_in(method.__code__)
+            yield "", method, names
+        yield name, owner, names
+
+    def _of_object(self, name: str, value: Any, names: _Names) -> Iterator[tuple[str, Any, _Names]]:
+        try:
+            attributes = object.__getattribute__(value, "__dict__")
+        except AttributeError:
+            return
+        for key in (*names.attributes, "__call__"):
+            if key in attributes:
+                yield f"{name}.{key}", attributes[key], names
+            elif type(method := getattr(type(value), key, None)) is FunctionType:
+                yield from self._of_method(name, value, method)
+
+
+def _is_trainable(tensor: torch.Tensor) -> bool:
+    return type(tensor) in (torch.Tensor, nn.Parameter) and tensor.requires_grad and tensor.is_leaf
+
+
+def _is_state(value: Any) -> bool:
+    return issubclass(type(value), nn.Module) or _is_trainable(value)
+
+
+def _unwrapped(function: Any) -> Any:
+    """Returns the function without its decorators, such as ``torch.no_grad``."""
+    while type(function) is FunctionType and "__wrapped__" in vars(function):
+        function = vars(function)["__wrapped__"]
+    return function
+
+
+@functools.lru_cache(maxsize=1024)
+def _names_in(code: CodeType) -> _Names:
+    inner = [_names_in(each) for each in code.co_consts if isinstance(each, CodeType)]
+    variables = [name for each in inner for name in each.variables]
+    attributes = [name for each in inner for name in each.attributes]
+    for each in dis.get_instructions(code):
+        if each.opname == "LOAD_GLOBAL":
+            variables.append(each.argval)
+        elif each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            attributes.append(each.argval)
+    return _Names(tuple(dict.fromkeys(variables)), tuple(dict.fromkeys(attributes)))
