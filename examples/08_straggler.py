@@ -17,7 +17,8 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-SECONDS = 1.5
+SECONDS = 1.5  # with parameter servers
+STEPS = 150  # with shares
 PAUSE_PER_SAMPLE_S = 0.003  # on rank 0
 BATCH_SIZE = 16  # per rank
 TEST_SIZE = 450
@@ -28,17 +29,20 @@ class Classifier(nn.Sequential):
 
     def __init__(self) -> None:
         super().__init__(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+        self.samples = 0  # that this rank has trained on
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:
-        if self.training and hvd.rank() == 0:
-            time.sleep(PAUSE_PER_SAMPLE_S * len(pixels))
+        if self.training:
+            self.samples += len(pixels)
+            if hvd.rank() == 0:
+                time.sleep(PAUSE_PER_SAMPLE_S * len(pixels))
         return super().forward(pixels)
 
 
 def train_with_servers(
     model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor, staleness: float
-) -> int:
-    """Trains on each rank's own batches for SECONDS. Returns the number of samples of all ranks."""
+) -> None:
+    """Trains on each rank's own batches for SECONDS."""
     # No rank holds the averaged gradients, so wrap_optimizer does not apply.
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
@@ -46,7 +50,6 @@ def train_with_servers(
         algorithm=hvd.ParameterServer(staleness=staleness),
     )
     generator = torch.Generator().manual_seed(hvd.rank())
-    samples = 0
     hvd.barrier()
     end = time.monotonic() + SECONDS
     while time.monotonic() < end:
@@ -54,25 +57,19 @@ def train_with_servers(
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         optimizer.step()
-        samples += BATCH_SIZE
     optimizer.flush()  # every rank gets the server's current parameters
-    return int(hvd.allreduce(torch.tensor(samples), op=hvd.Sum))
 
 
-def train_with_shares(model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor) -> int:
-    """Trains on batches that all ranks divide for SECONDS. Returns the number of samples."""
+def train_with_shares(model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor) -> None:
+    """Trains on batches that all ranks divide, for STEPS steps."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
     model = hvd.data_parallel(model, shares="auto")
-    samples = 0
-    end = time.monotonic() + SECONDS
-    while hvd.broadcast_object(time.monotonic() < end):  # all ranks must take the same steps
+    for _ in range(STEPS):
         indices = torch.randint(TEST_SIZE, len(labels), (BATCH_SIZE * hvd.size(),))
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         optimizer.step()
-        samples += len(indices)
-    return samples
 
 
 def main() -> None:
@@ -88,9 +85,15 @@ def main() -> None:
     for mode, train in modes.items():
         hvd.set_seed(1)
         model = Classifier()
-        rate = train(model, pixels, labels) / SECONDS
+        start = time.monotonic()
+        train(model, pixels, labels)
+        samples = int(hvd.allreduce(torch.tensor(model.samples), op=hvd.Sum))
+        rate = samples / (time.monotonic() - start)
         accuracy = (model.eval()(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean()
-        hvd.print_rank0(f"{mode:12} accuracy {accuracy:.3f}, {rate:8.1f} samples per second")
+        hvd.print_rank0(
+            f"{mode:12} accuracy {accuracy:.3f}, {rate:8.1f} samples per second, "
+            f"{model.samples / samples:5.1%} of them on the straggler"
+        )
 
 
 if __name__ == "__main__":

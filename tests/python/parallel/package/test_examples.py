@@ -81,9 +81,12 @@ def test_rare_classes(run_example):
 @pytest.mark.extended
 def test_straggler(run_example):
     numbers = run_example("08_straggler.py")
-    _, sync_rate, async_accuracy, async_rate, shares_accuracy, shares_rate = numbers
+    _, async_accuracy, shares_accuracy = numbers[::3]
+    sync_rate, async_rate, _ = numbers[1::3]
+    sync_percent, _, shares_percent = numbers[2::3]  # of the samples, on the straggler
     assert min(async_accuracy, shares_accuracy) >= 0.85
-    assert min(async_rate, shares_rate) >= 1.5 * sync_rate
+    assert async_rate >= 1.5 * sync_rate
+    assert shares_percent <= 0.75 * sync_percent
 
 
 @pytest.mark.extended
