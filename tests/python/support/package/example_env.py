@@ -57,7 +57,8 @@ class ExampleEnv:
         if is_model_parallel:
             model = nn.Sequential(nn.Linear(INPUTS, 8), nn.ReLU(), nn.Linear(8, CLASSES))
         generator = torch.Generator().manual_seed(rank)
-        batches = [torch.randn(4 + rank, INPUTS, generator=generator) for _ in range(3 + rank)]
+        rows = 2 * hvd.size() if is_divided else 4 + rank  # BatchNorm needs two on each rank
+        batches = [torch.randn(rows, INPUTS, generator=generator) for _ in range(3 + rank)]
         inputs = batches[0]
         if "set_weight" in text:  # len() of a loader's batch counts its fields
             batches = [[each, torch.arange(len(each)) % CLASSES] for each in batches]
