@@ -41,8 +41,8 @@ class Classifier(nn.Sequential):
 
 def train_with_servers(
     model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor, staleness: float
-) -> None:
-    """Trains on each rank's own batches for SECONDS."""
+) -> float:
+    """Trains on each rank's own batches, and returns the duration in seconds."""
     # No rank holds the averaged gradients, so wrap_optimizer does not apply.
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
@@ -58,18 +58,21 @@ def train_with_servers(
         nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         optimizer.step()
     optimizer.flush()  # every rank gets the server's current parameters
+    return SECONDS
 
 
-def train_with_shares(model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor) -> None:
-    """Trains on batches that all ranks divide, for STEPS steps."""
+def train_with_shares(model: nn.Module, pixels: torch.Tensor, labels: torch.Tensor) -> float:
+    """Trains on batches that all ranks divide, and returns the duration in seconds."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.wrap_optimizer(optimizer, model)
     model = hvd.data_parallel(model, shares="auto")
+    start = time.monotonic()
     for _ in range(STEPS):
         indices = torch.randint(TEST_SIZE, len(labels), (BATCH_SIZE * hvd.size(),))
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         optimizer.step()
+    return time.monotonic() - start
 
 
 def main() -> None:
@@ -85,13 +88,11 @@ def main() -> None:
     for mode, train in modes.items():
         hvd.set_seed(1)
         model = Classifier()
-        start = time.monotonic()
-        train(model, pixels, labels)
+        seconds = train(model, pixels, labels)
         samples = int(hvd.allreduce(torch.tensor(model.samples), op=hvd.Sum))
-        rate = samples / (time.monotonic() - start)
         accuracy = (model.eval()(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean()
         hvd.print_rank0(
-            f"{mode:12} accuracy {accuracy:.3f}, {rate:8.1f} samples per second, "
+            f"{mode:12} accuracy {accuracy:.3f}, {samples / seconds:8.1f} samples per second, "
             f"{model.samples / samples:5.1%} of them on the straggler"
         )
 
