@@ -52,6 +52,7 @@ PAGES = {
     )),
     "data": ("Data and training", (
         ("Dividing a call", "hora.torch", "data_parallel Samples batch_mean batch_sum"),
+        ("Dividing the loading", "hora.torch", "parallel_loader"),
         ("Dividing a loader", "hora.torch", "wrap_loader WrappedLoader"),
         ("Data loading", "hora.data",
          "DistributedDataLoader DistributedSampler BaseDataLoader AsyncDataLoaderMixin"),

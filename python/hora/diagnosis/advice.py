@@ -11,6 +11,7 @@ from hora.diagnosis.call_site import (
     known_call,
     matches_backward_passes,
     program_frames,
+    reads_parallel_loader,
     reads_through_optimizer,
     reads_wrapped_loader,
     reduces_gradients,
@@ -56,6 +57,10 @@ LOADER_PASS_REMEDY = (
     "next(iter(loader)), and make the same steps in it. To read on one rank alone, use the loader "
     "that you passed to wrap_loader."
 )
+PARALLEL_LOADER_REMEDY = (
+    "All ranks must take each batch of the result of parallel_loader. To read on some ranks only, "
+    "as for an evaluation, use the loader that you passed to parallel_loader."
+)
 NEW_RANK_REMEDY = (
     "A new rank runs the collectives before hvd.elastic.run, and the other ranks run those of the "
     "reset callbacks. Make the same calls in both places, or move them into the training function."
@@ -87,6 +92,10 @@ def advise(waiter: RankReport, operation: Operation, late: RankReport, *, is_cyc
 def _unmatched_loader_pass(waiter: RankReport, late: RankReport, is_cycle: bool) -> str:
     """Without a cycle, a late rank that is loading data is only slow."""
     ranks = [waiter, late] if is_cycle else [waiter] * (known_call(late.stack) != DATA_LOADER)
+    for each in ranks:
+        if reads_parallel_loader(each.stack):
+            place = script_line(each.stack)
+            return f"Rank {each.rank} takes a batch in {place}. {PARALLEL_LOADER_REMEDY}"
     readers = [
         f"Rank {each.rank} reads a wrapped loader in {script_line(each.stack)}."
         for each in ranks

@@ -28,6 +28,7 @@ _OPTIMIZER_READ = re.compile(
 )
 _PASS_MATCHING = re.compile(r"/hora/torch/optimizer/backward/rounds\.py")
 _WRAPPED_LOADER = re.compile(r"/hora/torch/loader/(?:batch_stream|draw_check)\.py")
+_PARALLEL_LOADER = re.compile(r"/hora/torch/parallel_loading/exchange\.py")
 _DIVIDED_CALL = re.compile(r"/hora/torch/divided/call\.py")
 _ADMISSION = re.compile(r'/hora/elastic/retry_loop\.py", line \d+ in _admit_new_ranks')
 # The calls that users know by name. The patterns match "file:function".
@@ -130,6 +131,11 @@ def matches_backward_passes(stack: str) -> bool:
 def reads_wrapped_loader(stack: str) -> bool:
     """Returns whether the stack waits for a message of a wrapped loader."""
     return _WRAPPED_LOADER.search(stack) is not None
+
+
+def reads_parallel_loader(stack: str) -> bool:
+    """Returns whether the stack waits for the other ranks' parts of a batch."""
+    return _PARALLEL_LOADER.search(stack) is not None
 
 
 def is_in_divided_call(stack: str) -> bool:

@@ -132,6 +132,7 @@ if TYPE_CHECKING:
     from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
     from hora.torch.optimizer.learning_rate import scale_lr, warmup
     from hora.torch.optimizer.strategy import AllReduce, Strategy, StrategyReducer
+    from hora.torch.parallel_loading.interface import parallel_loader
     from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
     from hora.torch.sync_batch_norm import SyncBatchNorm, convert_sync_batchnorm
     from hora.torch.wrap import wrap_optimizer
@@ -247,6 +248,7 @@ __all__ = [
     "mpi_enabled",
     "mpi_threads_supported",
     "nccl_built",
+    "parallel_loader",
     "poll",
     "print_rank0",
     "rank",
@@ -293,6 +295,7 @@ _MODULES = {
     "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),
     "hora.torch.optimizer.learning_rate": ("scale_lr", "warmup"),
     "hora.torch.optimizer.strategy": ("AllReduce", "Strategy", "StrategyReducer"),
+    "hora.torch.parallel_loading.interface": ("parallel_loader",),
     "hora.torch.state": ("broadcast_optimizer_state", "broadcast_parameters"),
     "hora.torch.sync_batch_norm": ("SyncBatchNorm", "convert_sync_batchnorm"),
     "hora.torch.wrap": ("wrap_optimizer",),

@@ -5,6 +5,7 @@ A state is plain data, so ``torch.load`` accepts it with ``weights_only=True``.
 
 from __future__ import annotations
 
+import hashlib
 import random
 from array import array
 from collections.abc import Callable, Iterator, Mapping
@@ -65,6 +66,11 @@ def generator_of(value: object) -> Generator | None:
         bits = value.bit_generator
         return _of_numpy(lambda: bits.state, partial(setattr, bits, "state"))
     return None
+
+
+def derive_seed(*key: object) -> int:
+    """Returns 32 bits that depend only on the ``repr`` of ``key``."""
+    return int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=4).digest(), "little")
 
 
 def seed_generator(value: Any, seed: int) -> None:

@@ -134,7 +134,7 @@ NAMES = {
             _raw_saved_indices _saved_indices _saved_padding_idx _saved_scale_grad_by_freq
             _saved_sparse""",
         _DIST: "_pg_map",
-        "torch.Tensor": "_post_accumulate_grad_hooks",
+        "torch.Tensor": "_make_wrapper_subclass _post_accumulate_grad_hooks",
         "torch.UntypedStorage": "_cdata",
         "torch.amp.GradScaler()": "_lazy_init_scale_growth_tracker _per_optimizer_states _scale",
         "torch.autograd": "_engine_run_backward _get_sequence_nr",
@@ -152,6 +152,7 @@ NAMES = {
             _optimizer_step_code _optimizer_step_post_hooks _optimizer_step_pre_hooks""",
         "torch.optim.lr_scheduler.LRScheduler()": "_opt_called",
         "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
+        "torch.utils.data._utils.pin_memory": "pin_memory",
         "torch.utils.data.DataLoader()": "_get_iterator _index_sampler _iterator",
         "torch.utils.data.dataloader": "_BaseDataLoaderIter.__init__ _BaseDataLoaderIter.__next__",
         "torch.utils.data.dataloader._BaseDataLoaderIter()": """

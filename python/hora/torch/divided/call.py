@@ -33,6 +33,7 @@ from hora.torch.divided.selection import select_rows
 from hora.torch.divided.speeds import NO_REPORT, Speeds, current_speeds
 from hora.torch.divided.ties import Ties
 from hora.torch.divided.unjoined import PendingTotal
+from hora.torch.parts.error_transfer import add_note, describe_error
 from hora.torch.parts.part import Part
 from hora.torch.parts.results import BatchResults, Select
 from hora.torch.parts.sums import combine_pieces, reduce
@@ -121,12 +122,12 @@ class Call:
         arguments = Arguments(function.options, function.signature, args, kwargs)
         self._described = arguments.describe()
         late_checks.run()
+        this_thread.call = self  # a mask from parallel_loader needs a collective of the call
+        self._inside.callback(self._close_span)
         division = self._divide(arguments)
         state = ModelState(function.name, function.original, arguments.leaves, self._owner.number)
         self._entered = _Entered(arguments, division, state)
         self.span = self.span._replace(has_rows=bool(division.part.size))
-        this_thread.call = self
-        self._inside.callback(self._close_span)
         own = select_rows(arguments.leaves, division, self._owner, self._ties)
         pieces = list(arguments.pieces(arguments.leaves, division, own))
         if function.options.mask is not None:
@@ -192,7 +193,7 @@ class Call:
                 return
             if not isinstance(error, HoraError) and self._entered and self._part.total:
                 note = reports.describe_part(self._entered.arguments, self._part, self._rank)
-                reports.add_note(error, note)
+                add_note(error, note)
             self.next_collective("an error").interrupt()
             agreed = reports.error_of(self._exchange_reports("an error", None, error), error)
         finally:
@@ -266,7 +267,7 @@ class Call:
     ) -> list[reports.Report]:
         self._has_reported = True
         late_checks.clear()
-        described = None if error is None else reports.describe_error(error)
+        described = None if error is None else describe_error(error)
         own = reports.Report(self._described, place, description, described)
         return reports.exchange_reports(self._function.name, own)
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from hora import _core
 from hora.torch.parts.containers import is_container, items_of
+from hora.torch.parts.divided_field import DividedField
 
 Fingerprint = float | torch.Tensor  # a tensor only on a GPU, where reading it would wait
 
@@ -47,6 +48,8 @@ def fingerprints_of(value: Any) -> list[Fingerprint]:
 
     The attributes of objects count too, except for those of modules.
     """
+    if isinstance(value, DividedField):
+        value = value.history
     with torch._C._DisableAutocast(), torch._C.DisableTorchFunction():
         if isinstance(value, torch.Tensor):
             return [_of_tensor(value)]

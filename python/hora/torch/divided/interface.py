@@ -12,9 +12,11 @@ from hora._internal import script_warnings
 from hora.errors import UsageError
 from hora.membership.detect import is_elastic
 from hora.torch.divided.call import Call, Function, start_call
+from hora.torch.divided.fields import without_fields
 from hora.torch.divided.history import History
 from hora.torch.divided.module import DividedContainer, DividedModule
 from hora.torch.divided.options import Dims, MaskSource, Names, Options, Shares, Signature
+from hora.torch.parts.divided_field import DividedField
 from hora.torch_patches.dynamo import never_compile_frame
 
 __all__ = ["data_parallel"]
@@ -150,6 +152,8 @@ def _divide(
     def divided(*args: Any, **kwargs: Any) -> Any:
         call = start_call(shared)
         if call is None:
+            if DividedField.exists:
+                args, kwargs = without_fields((args, kwargs))
             return function(*args, **kwargs)
         try:
             outputs = []

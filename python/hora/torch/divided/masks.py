@@ -13,10 +13,12 @@ import torch
 from hora._internal import script_warnings
 from hora.errors import UsageError
 from hora.torch.divided.equal_values import late_checks
+from hora.torch.divided.fields import any_of_rows, whole_tensor
 from hora.torch.divided.leaves import ARRAYS, Leaf, describe
 from hora.torch.divided.options import MaskOptions, Options, Signature, positions_of
 from hora.torch.divided.padding import Mask, Padding
 from hora.torch.parts.containers import Path
+from hora.torch.parts.divided_field import DividedField
 
 _IGNORED = -100  # the default ignore_index of PyTorch's losses, with which labels are padded
 
@@ -57,13 +59,13 @@ def _find_mask(
     if isinstance(options.source, str):
         if (leaf := _mask_leaf(options, signature, leaves)) is None:
             return None
-        name, values = leaf.name, torch.as_tensor(leaf.value).movedim(leaf.dim or 0, 0)
+        name, values = leaf.name, whole_tensor(leaf.value).movedim(leaf.dim or 0, 0)
         if values.ndim == 2:
             dims[leaf.path] = 1 - (leaf.dim or 0)
     else:
         if (result := options.source(*arguments[0], **arguments[1])) is None:
             return None
-        name, values = f"the result of {options.option}", torch.as_tensor(result)
+        name, values = f"the result of {options.option}", whole_tensor(result)
     is_lengths = values.ndim == 1 and not (values.is_floating_point() or values.dtype is torch.bool)
     if not (values.ndim == 2 or is_lengths) or len(values) != total:
         raise UsageError(
@@ -160,8 +162,8 @@ def _start_reading(mask: Mask, leaves: Sequence[Leaf]) -> _Reading:
     for leaf in leaves:
         if leaf.path in mask.position_dims and (ignored := _ignored(leaf, mask)) is not None:
             assert leaf.dim is not None
-            ignored = ignored.movedim((leaf.dim, mask.position_dims[leaf.path]), (-2, -1))
-            cut_labels[leaf.name] = _is_mixed_beyond(ignored, lengths)
+            find = partial(_values_beyond, (leaf.dim, mask.position_dims[leaf.path]))
+            cut_labels[leaf.name] = any_of_rows(find, ignored, leaf.dim, lengths).all()
     return _Reading(lengths, has_zeros, cut_labels)
 
 
@@ -178,11 +180,17 @@ def _ignored(leaf: Leaf, mask: Mask) -> torch.Tensor | None:
         ignored = value.eq(_IGNORED)
     else:
         return None
-    return ignored if ignored.is_cuda or ignored.any() else None
+    return ignored if ignored.is_cuda or isinstance(value, DividedField) or ignored.any() else None
 
 
-def _is_mixed_beyond(flags: torch.Tensor, lengths: torch.Tensor) -> torch.Tensor:
-    """Returns whether ``[..., rows, positions]`` is both true and false beyond the lengths."""
+def _values_beyond(
+    dims: tuple[int, int], flags: torch.Tensor, lengths: torch.Tensor
+) -> torch.Tensor:
+    """Returns whether any flag beyond the lengths is true, and whether any is false.
+
+    ``dims`` are the dimensions of the rows and of the positions.
+    """
+    flags = flags.movedim(dims, (-2, -1))
     if lengths.is_cuda != flags.is_cuda:  # a copy to the GPU needs no wait
         device = lengths.device if lengths.is_cuda else flags.device
         flags, lengths = (
@@ -190,7 +198,7 @@ def _is_mixed_beyond(flags: torch.Tensor, lengths: torch.Tensor) -> torch.Tensor
             for x in (flags, lengths)
         )
     beyond = torch.arange(flags.shape[-1], device=flags.device) >= lengths.to(flags.device)[:, None]
-    return (flags & beyond).any() & (beyond > flags).any()
+    return torch.stack([(flags & beyond).any(), (beyond > flags).any()])
 
 
 def _on_host(readings: Sequence[_Reading]) -> list[_Reading]:

@@ -6,18 +6,15 @@ ranks exchange reports, from which each derives the same error.
 
 from __future__ import annotations
 
-import pickle
-import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 from hora._internal.message_text import ranks_text
 from hora.errors import MismatchError
-from hora.frameworks.objects import may_pickle
 from hora.torch.divided.arguments import Arguments
 from hora.torch.divided.equal_values import ARGUMENT_REMEDY
 from hora.torch.objects import allgather_object
+from hora.torch.parts.error_transfer import add_note, describe_error, restore_error
 from hora.torch.parts.part import Part
 
 
@@ -28,15 +25,6 @@ class Report(NamedTuple):
     place: str  # the collective that the rank has reached
     description: Any  # of its values in that collective
     error: tuple[list[tuple[str, str]], str, bytes | None] | None = None  # see describe_error
-
-
-def describe_error(error: Exception) -> tuple[list[tuple[str, str]], str, bytes | None]:
-    """Returns the names of the error's classes, its message, and its pickle if it has one."""
-    pickled = None
-    if may_pickle(None):
-        with suppress(Exception):  # the classes and the message suffice
-            pickled = pickle.dumps(error)
-    return [(x.__module__, x.__qualname__) for x in type(error).__mro__], str(error), pickled
 
 
 def exchange_reports(name: str, own: Report) -> list[Report]:
@@ -55,7 +43,7 @@ def error_of(reports: Sequence[Report], own: Exception | None) -> Exception | No
     if failures:
         classes, message, pickled = next(iter(failures.values()))
         is_alike = own is not None and describe_error(own)[0] == classes
-        error = own if own is not None and is_alike else _restore(classes, message, pickled)
+        error = own if own is not None and is_alike else restore_error(classes, message, pickled)
         if len(failures) < len(reports):
             add_note(error, f"hora: the divided call has raised on {ranks_text(failures)}")
         return error
@@ -107,21 +95,3 @@ def describe_part(arguments: Arguments, part: Part, rank: int) -> str:
         "size, or that its longest row fills the padded width. See in_dims and hvd.Samples. "
         "For a single sample without a dimension of rows, call model.module"
     )
-
-
-def add_note(error: BaseException, note: str) -> None:
-    """Adds a line to the error's traceback, which Python shows from 3.11."""
-    vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]
-
-
-def _restore(classes: list[tuple[str, str]], message: str, pickled: bytes | None) -> Exception:
-    """Returns an error that the script's handlers catch, as they do the original."""
-    if pickled is not None:
-        with suppress(Exception):  # the constructor may need other arguments
-            error: Exception = pickle.loads(pickled)
-            return error
-    found = (getattr(sys.modules.get(module), name, None) for module, name in classes)
-    kind = next(x for x in found if isinstance(x, type) and issubclass(x, Exception))
-    error = kind.__new__(kind)
-    error.args = (message,)
-    return error

@@ -9,11 +9,13 @@ import torch
 
 from hora.torch.divided.crossings import Entry, Owner
 from hora.torch.divided.division import Division
+from hora.torch.divided.fields import field_rows, whole_tensor
 from hora.torch.divided.leaves import Leaf, Samples
 from hora.torch.divided.tensor_types import channels_last_of
 from hora.torch.divided.ties import Ties
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import Path, flatten, replace
+from hora.torch.parts.divided_field import DividedField
 
 
 def select_rows(
@@ -35,13 +37,20 @@ def select_rows(
         whole = leaf.value
         if found := inner.get(leaf.path):
             whole = Samples(replace(list(whole), [(x, own.pop(leaf.path + x)) for x, _ in found]))
-        if leaf.path not in own and (found or leaf.dim is not None):
+        if isinstance(whole, DividedField) and leaf.dim != 0:
+            own[leaf.path] = whole = whole_tensor(whole)
+            if leaf.dim is not None:
+                own[leaf.path] = _rows_of(whole, leaf.dim, division)
+        elif leaf.path not in own and (found or leaf.dim is not None):
             own[leaf.path] = whole if leaf.dim is None else _rows_of(whole, leaf.dim, division)
     return own
 
 
 def _rows_of(whole: Any, dim: int, division: Division) -> Any:
-    rows = division.select(whole, dim)
+    if isinstance(whole, DividedField):
+        rows, whole = field_rows(whole, division.sizes, division.order), whole.own_rows
+    else:
+        rows = division.select(whole, dim)
     if isinstance(whole, torch.Tensor) and (memory_format := channels_last_of(whole)):
         return rows.contiguous(memory_format=memory_format)
     return rows

@@ -43,7 +43,7 @@ def check_loader(loader: Any) -> None:
                 "a plain DataLoader, or keep this loader without wrap_loader and give it a "
                 "hvd.DistributedSampler"
             )
-    for sampler in filter(_is_sharding, samplers_of(loader)):
+    for sampler in filter(is_sharding, samplers_of(loader)):
         raise UsageError(
             f"wrap_loader: the loader's {type(sampler).__name__} already gives each rank its own "
             "samples, so only those of rank 0 would be used. Remove that sampler and pass the "
@@ -51,7 +51,8 @@ def check_loader(loader: Any) -> None:
         )
 
 
-def _is_sharding(sampler: object) -> bool:
+def is_sharding(sampler: object) -> bool:
+    """Returns whether a sampler gives each rank its own samples."""
     if isinstance(sampler, DistributedSampler):  # also with one rank, because the job may grow
         return True
     counts = (getattr(sampler, name, None) for name in _SHARD_COUNTS)

@@ -10,9 +10,11 @@ from typing import Any
 
 import numpy
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, get_worker_info
 
 from hora import runtime
+from hora.torch.generator_search import find_generators
+from hora.torch.generators import derive_seed, generator_of, seed_generator
 
 
 @contextmanager
@@ -29,20 +31,28 @@ def seeding_workers(loader: DataLoader[Any], key: object = None) -> Iterator[Non
     if key is not None:
         device = torch.get_default_device()  # where PyTorch draws the seed
         loader.generator = torch.Generator(device).manual_seed(_derive_seed(key, rank))
-    if rank and loader.worker_init_fn is not None:
-        loader.worker_init_fn = partial(_initialize_worker, loader.worker_init_fn, rank)
+    if rank:
+        loader.worker_init_fn = partial(_initialize_worker, original[1], loader.collate_fn, rank)
     try:
         yield
     finally:
         loader.generator, loader.worker_init_fn = original
 
 
-def _initialize_worker(initialize: Callable[[int], None], rank: int, worker: int) -> None:
+def _initialize_worker(
+    initialize: Callable[[int], None] | None, collate_fn: object, rank: int, worker: int
+) -> None:
     """Calls the script's function, which may set seeds that depend only on the worker's number."""
-    initialize(worker)
-    random.seed(_derive_seed(random.random(), rank))
-    numpy.random.seed(_derive_seed(numpy.random.random(), rank) % 2**32)
-    torch.manual_seed(_derive_seed(torch.initial_seed(), rank))
+    if initialize is not None:
+        initialize(worker)
+        random.seed(_derive_seed(random.random(), rank))
+        numpy.random.seed(_derive_seed(numpy.random.random(), rank) % 2**32)
+        torch.manual_seed(_derive_seed(torch.initial_seed(), rank))
+    info = get_worker_info()
+    assert info is not None
+    for each in find_generators((info.dataset, collate_fn)):
+        if accessors := generator_of(each):  # generators with equal states remain equal
+            seed_generator(each, derive_seed(accessors.get_state(), info.seed, rank))
 
 
 def _derive_seed(key: object, rank: int) -> int:

@@ -23,7 +23,7 @@ from hora.torch.loader.arguments import check_loader, checked_optimizers
 from hora.torch.loader.batch_stream import BatchStream, Position
 from hora.torch.loader.draw_check import DrawCheck
 from hora.torch.loader.gather import gather
-from hora.torch.loader.generators import own_generators
+from hora.torch.loader.generators import dataset_generators, drawing_per_rank, own_generators
 from hora.torch.loader.gradients import BatchGradient
 from hora.torch.loader.part_weights import PartWeights, check_weighted
 from hora.torch.loader.passes import PartSampler, Pass
@@ -65,7 +65,8 @@ def wrap_loader(
 
     The script's generators advance as they do in one process, except that hora reads the sampler up
     to 32 batches ahead of the workers of any rank. The workers draw different random numbers on
-    each rank, and always return their batches in order.
+    each rank, and always return their batches in order. The generators in the dataset's attributes
+    also draw different numbers on each rank, with or without workers.
 
     hora warns in these cases:
 
@@ -392,6 +393,8 @@ class _Iterator:
         self._loader = loader
         self._loads = loader._loads
         self._pass, self._batches = loader._start_pass()
+        is_divided_here = not loader.num_workers and len(loader._process_set.ranks) > 1
+        self._generators = dataset_generators(loader._original) if is_divided_here else []
 
     def __iter__(self) -> _Iterator:
         return self
@@ -422,7 +425,8 @@ class _Iterator:
         loader._check_batch_size(source)
         received = getattr(self._batches, "_rcvd_idx", None)  # None without workers
         try:
-            batch = next(self._batches)
+            with drawing_per_rank(self._generators, runtime.rank()):
+                batch = next(self._batches)
         except StopIteration:
             loader._on_end(current)
             raise

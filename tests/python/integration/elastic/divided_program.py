@@ -2,6 +2,8 @@
 
 Usage: divided_program.py FOLDER LOADER SIZE [STOP]
 
+With parallel_loader, the comparison uses the batches of an uninterrupted job.
+
 The job waits for SIZE ranks after JOIN_STEP steps. A replacement joins only then, so the steps
 before that run on fewer ranks. With STOP, the job exits after so many steps.
 """
@@ -23,7 +25,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 EPOCHS = 4
 LOADER = sys.argv[2]
-IS_STATEFUL = LOADER in ("stateful", "stream")
+IS_PARALLEL = LOADER.startswith("parallel")
+IS_STATEFUL = LOADER in ("stateful", "stream", "parallel stateful", "parallel persistent")
 JOIN_STEP = 13 if IS_STATEFUL else 12  # an epoch has 4 steps
 SIZE = int(sys.argv[3])
 STOP = int(sys.argv[4]) if sys.argv[4:] else None
@@ -54,18 +57,23 @@ class Stream(IterableDataset):
 
 def make_loader(samples):
     """Returns the loader, and what the state needs for it."""
+    # Another start method, the default from Python 3.14, would run this script in the worker.
+    workers = {"num_workers": 1, "multiprocessing_context": "fork"}
     if LOADER == "plain":
         return DataLoader(samples, 6, shuffle=True), {}
+    if LOADER == "parallel plain":
+        return hvd.parallel_loader(DataLoader(samples, 6, shuffle=True, **workers)), {}
     if LOADER == "workers":
         generator = torch.Generator().manual_seed(1)
-        # Another start method, the default from Python 3.14, would run this script in the worker.
-        workers = {"num_workers": 1, "multiprocessing_context": "fork"}
         loader = DataLoader(samples, 6, shuffle=True, generator=generator, **workers)
         return loader, {"generator": generator}
     if LOADER == "stream":
         loader = StatefulDataLoader(Stream(samples), 6)
+    elif LOADER == "parallel persistent":
+        loader = StatefulDataLoader(samples, 6, shuffle=True, persistent_workers=True, **workers)
     else:
         loader = StatefulDataLoader(samples, 6, shuffle=True)
+    loader = hvd.parallel_loader(loader) if IS_PARALLEL else loader
     return loader, {"loader": loader}
 
 

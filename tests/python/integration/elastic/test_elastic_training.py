@@ -71,10 +71,20 @@ def test_divided_job_that_shrinks_and_grows_equals_one_process(tmp_path, loader)
     assert found == ["[3, 2, 3]"] * 3
 
 
-def test_divided_job_resumes_within_an_epoch_on_more_ranks(tmp_path):
-    assert run(tmp_path, DIVIDED, "-np", "1", killed=(), arguments=("stateful", 1, 6)) == []
+@pytest.mark.parametrize("loader", ["plain", "stateful", "persistent"])
+def test_job_with_parallel_loader_that_shrinks_and_grows_equals_an_uninterrupted_one(
+    tmp_path, loader
+):
+    options = "-np", "3", "--min-np", "1", "--spares", "0"
+    found = run(tmp_path, DIVIDED, *options, killed=("0.6",), arguments=(f"parallel {loader}", 3))
+    assert found == ["[3, 2, 3]"] * 3
+
+
+@pytest.mark.parametrize("loader", ["stateful", "parallel stateful"])
+def test_divided_job_resumes_within_an_epoch_on_more_ranks(tmp_path, loader):
+    assert run(tmp_path, DIVIDED, "-np", "1", killed=(), arguments=(loader, 1, 6)) == []
     (tmp_path / "may join").touch()
-    found = run(tmp_path, DIVIDED, "-np", "2", killed=(), arguments=("stateful", 2))
+    found = run(tmp_path, DIVIDED, "-np", "2", killed=(), arguments=(loader, 2))
     assert found == ["[1, 2]"] * 2
 
 

@@ -38,7 +38,11 @@ from hora.torch.elastic.state.optimizer_entry import (
     SchedulerEntry,
 )
 from hora.torch.elastic.state.outdated_iterators import record_load
-from hora.torch.elastic.state.positions import PositionEntry, StatefulLoaderEntry
+from hora.torch.elastic.state.positions import (
+    ParallelLoaderEntry,
+    PositionEntry,
+    StatefulLoaderEntry,
+)
 from hora.torch.elastic.state.random_state import get_random_state, make_seed_undo, set_random_state
 from hora.torch.elastic.state.recovery_warnings import find_causes
 from hora.torch.elastic.state.value_encoding import ValueEncoding
@@ -60,7 +64,7 @@ Positions = Mapping[str, tuple[Any, Any, Any]]  # by name: object, encoded state
 _ENTRY_TYPES: tuple[type[Entry], ...] = (
     ModuleEntry, DistributedOptimizerEntry, OptimizerEntry, SchedulerEntry, ScalerEntry,
     SamplerEntry, ShardsEntry, GeneratorEntry, ParameterEntry, WrappedLoaderEntry,
-    StatefulLoaderEntry, PositionEntry, Entry,
+    ParallelLoaderEntry, StatefulLoaderEntry, PositionEntry, Entry,
 )  # fmt: skip
 
 
@@ -209,7 +213,7 @@ class Contents:
         random_state[_WHOLE_BATCHES] = self.has_whole_batches
         referring = self.capture_values()  # a module must store its parts, and not their names
         data: dict[str, Any] = {**dict.fromkeys(referring), EXTRA: {}, RANDOM: random_state}
-        objects = self.objects()
+        objects = {entry.name: entry.value for entry in entries}
         kept = {name: item for name, item in (loaded or {}).items() if item[0] is objects[name]}
         for entry in entries:
             parts = (None, None) if entry.name in kept else entry.capture()
@@ -328,7 +332,7 @@ def _entry_type(value: Any) -> type[Entry] | None:
 
 
 def _has_position(value: Any) -> bool:
-    return _entry_type(value) in (SamplerEntry, ShardsEntry, StatefulLoaderEntry, PositionEntry)
+    return issubclass(_entry_type(value) or Entry, (SamplerEntry, ShardsEntry, PositionEntry))
 
 
 def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:

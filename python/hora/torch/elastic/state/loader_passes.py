@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from hora.torch.elastic.state.outdated_iterators import record_iterator
 from hora.torch.elastic.state.random_state import preserving_random_state
 from hora.torch.loader.wrapped_loader import WrappedLoader
+from hora.torch.parallel_loading.source import PartSource
 
 
 class _Pass(NamedTuple):
@@ -80,7 +81,10 @@ def is_abandoned(loader: Any) -> bool:
 
 def has_persistent_workers() -> bool:
     """Returns whether a loader has started workers that outlast a pass."""
-    return any(item.persistent_workers and item._iterator is not None for item in _loaders.values())
+    return any(
+        item.persistent_workers and item._iterator is not None and not _saves_seeds(item)
+        for item in _loaders.values()
+    )
 
 
 def has_active_workers() -> bool:
@@ -89,8 +93,13 @@ def has_active_workers() -> bool:
     return has_persistent_workers() or any(
         getattr(iterator, "_rcvd_idx", 0) < getattr(iterator, "_send_idx", 0)
         for iterator, item in _passes.items()
-        if item.has_workers and id(iterator) not in abandoned
+        if item.has_workers and id(iterator) not in abandoned and not _saves_seeds(item.loader())
     )
+
+
+def _saves_seeds(loader: Any) -> bool:
+    """Returns whether the state of a loader determines its workers' random numbers."""
+    return hasattr(loader, "state_dict") and isinstance(loader.dataset, PartSource)
 
 
 def is_read_by_workers(source: Any) -> bool:

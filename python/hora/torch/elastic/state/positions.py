@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -19,6 +19,7 @@ from hora.torch.elastic.state import loader_passes
 from hora.torch.elastic.state.entries import Entry, Extra, PerRankEntry
 from hora.torch.elastic.state.random_state import preserving_random_state
 from hora.torch.elastic.state.unfinished_passes import record_saved_pass
+from hora.torch.parallel_loading.interface import StatefulParallelLoader
 
 # In the state of a StatefulDataLoader: the sampler's state, and the number of samples read from it.
 _BATCHED_KEYS = "sampler_state", "samples_yielded"
@@ -95,7 +96,11 @@ class StatefulLoaderEntry(PositionEntry):
     @property
     def has_fixed_shard(self) -> bool:
         """False if the loader has a sampler of hora, which redistributes the samples."""
-        return not isinstance(self._sampler, DistributedSampler)
+        return not self._has_hora_sampler
+
+    @property
+    def _has_hora_sampler(self) -> bool:
+        return isinstance(self._sampler, DistributedSampler)
 
     @property
     def _sampler(self) -> Any:
@@ -119,7 +124,7 @@ class StatefulLoaderEntry(PositionEntry):
         extra: Extra = {"generators": generators, "parts": {}}
         if isinstance(sampler, TorchSampler):
             extra["epoch"] = sampler.epoch
-        if not self.has_fixed_shard:  # the loader's copy is from the time of prefetching
+        if self._has_hora_sampler:  # the loader's copy is from the time of prefetching
             extra["parts"]["sampler"] = sampler.state_dict()
             extra["has_records"] = sampler._has_records
         if loader._iterator is not None:
@@ -182,7 +187,7 @@ class StatefulLoaderEntry(PositionEntry):
         is_lazy = _is_torchdata(sampler, "sampler.StatefulDistributedSampler")
         key, count = _UNBATCHED_KEYS if loader.batch_sampler is None else _BATCHED_KEYS
         for item in _dicts_with(key, loader.next_iter_state):
-            if not self.has_fixed_shard:
+            if self._has_hora_sampler:
                 item[key], sampler._pending_epoch = sampler.state_dict(), None
                 if sampler._has_records and item.get(_ITERATOR_KEYS[key]):  # they have precedence
                     item[_ITERATOR_KEYS[key]] = iter(sampler).state_dict()
@@ -193,6 +198,30 @@ class StatefulLoaderEntry(PositionEntry):
         if is_lazy and iterator._finished:  # the next pass would skip all samples
             sampler.next_yielded = None
         return iterator
+
+
+class ParallelLoaderEntry(StatefulLoaderEntry):
+    """The result of ``parallel_loader`` for a ``StatefulDataLoader``.
+
+    Its position is that of the loader of its parts, and does not depend on the rank.
+    """
+
+    def __init__(self, name: str, value: Any, objects: Mapping[str, Any]) -> None:
+        super().__init__(name, value._part_loader, objects)
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts only the result for a ``StatefulDataLoader``, which has a position."""
+        return isinstance(value, StatefulParallelLoader)
+
+    @property
+    def has_fixed_shard(self) -> bool:
+        """False, because any number of ranks can divide the remaining batches."""
+        return False
+
+    def adopt(self, state: Any, extra: Extra) -> None:
+        """Loads a peer's position with its shuffling, which all ranks share."""
+        self.load(state, extra)
 
 
 def _set_epoch(sampler: Any, epoch: int) -> None:

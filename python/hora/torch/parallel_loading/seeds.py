@@ -1,0 +1,75 @@
+"""Gives each sample its own random numbers."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import numpy
+import torch
+
+from hora.torch.generators import derive_seed, generator_of, seed_generator
+
+_SEED_MASK = (1 << 32) - 1  # NumPy accepts no larger seed, and PyTorch's CPU generator ignores more
+_POSITION_STEP = 0x9E3779B1  # odd, so that the seeds of all samples of a batch differ
+
+
+class BatchSeeds:
+    """Seeds the global generators, and the given ones, for the samples of one batch.
+
+    Each generator gets another seed, because those of NumPy and PyTorch would otherwise yield the
+    same numbers. Given generators with equal states get equal seeds, as two transforms need that
+    crop an image and its mask alike. Not thread-safe.
+    """
+
+    def __init__(self, batch_seed: int, generators: Sequence[Any]) -> None:
+        # The native functions take a fraction of the time of those in hora.torch.generators.
+        self._accessors: list[tuple[Callable[[], Any], Callable[[Any], object]]] = [
+            (random.getstate, random.setstate),
+            (partial(numpy.random.get_state, legacy=False), numpy.random.set_state),
+        ]
+        functions: dict[str, Callable[[int], object]] = {
+            "random": random.seed,
+            "numpy": numpy.random.seed,
+        }
+        of_torch = {"torch": torch.default_generator}
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            of_torch["cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
+        for name, generator in of_torch.items():
+            functions[name] = generator.manual_seed
+            self._accessors.append((generator.get_state, generator.set_state))
+        self._seeds = [(each, derive_seed(batch_seed, name)) for name, each in functions.items()]
+        own = list(filter(None, map(generator_of, generators)))
+        self._accessors += own
+        states = [each.get_state() for each in own]
+        for each, state in zip(generators, states, strict=True):
+            base = derive_seed(batch_seed, states.index(state))
+            self._seeds.append((partial(seed_generator, each), base))
+
+    def seed(self, position: int) -> None:
+        """Seeds all generators for the sample at ``position`` in the whole batch."""
+        offset = position * _POSITION_STEP
+        for function, base in self._seeds:
+            function((base + offset) & _SEED_MASK)
+
+    def snapshot(self) -> list[Any]:
+        """Returns a value that changes with every draw."""
+        return [_comparable(get_state()) for get_state, _ in self._accessors]
+
+    @contextmanager
+    def preserving_states(self) -> Iterator[None]:
+        """Undoes the enclosed block's changes to the generators."""
+        with ExitStack() as stack:
+            for get_state, set_state in self._accessors:
+                stack.callback(set_state, get_state())
+            yield
+
+
+def _comparable(state: Any) -> Any:
+    if isinstance(state, dict):
+        return {key: _comparable(each) for key, each in state.items()}
+    array = state.numpy() if isinstance(state, torch.Tensor) else state
+    return array.tobytes() if isinstance(array, numpy.ndarray) else array
