@@ -9,7 +9,7 @@ import torch
 from hora._internal.script_warnings import warn
 from hora.diagnosis.advice import DATA_PARALLEL_REMEDY
 from hora.torch.loader.part_weights import optimizers_with_loader
-from hora.torch.loader.passes import running_passes
+from hora.torch.loader.passes import Pass, running_passes
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
@@ -27,7 +27,7 @@ def loader_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float 
     optimizers = optimizers_with_loader()
     if not (any(each.division for each in passes) or any(each._share for each in optimizers)):
         return None
-    evaluations = [] if torch.is_grad_enabled() else [x for x in passes if not x.has_gradients]
+    evaluations = [] if torch.is_grad_enabled() else _current_evaluations(passes, len(input))
     if not evaluations and (held := _nearest_held(parameter, input)) is not None:
         for each in optimizers:
             reducer = each._reducer
@@ -36,10 +36,30 @@ def loader_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float 
                 weight = None if is_replaced else each._share.size
                 return weight if torch.is_grad_enabled() else _unless_other_data(weight, input)
         return None
-    parts = [each.latest for each in evaluations or passes if each.latest is not None]
+    sources = evaluations or [each for each in passes if each.has_gradients] or passes
+    parts = [each.latest for each in sources if each.latest is not None]
     if len({each.division for each in parts}) != 1 or parts[0].is_equal:
         return None
     return _unless_other_data(parts[0].size, input)
+
+
+def _current_evaluations(passes: list[Pass], rows: int) -> list[Pass]:
+    """Returns the iterations under ``no_grad``, if an input without a graph is their batch.
+
+    A script may keep such an iterator while it trains. The forward pass of a reentrant checkpoint
+    or of a teacher has no graph either, although its input is the batch of the training.
+    """
+    # Only the forward pass of an autograd function and inference_mode disable forward-mode AD.
+    in_checkpoint = not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+
+    def precedence(each: Pass) -> tuple[bool, bool, int]:
+        has_rows = each.latest is not None and max(each.latest.size, 1) == rows
+        return has_rows, in_checkpoint and each.has_gradients, each.taken_at
+
+    source = max(passes, key=precedence, default=None)
+    if source is None or source.has_gradients:
+        return []
+    return [x for x in passes if not x.has_gradients and x.taken_at > source.started_at]
 
 
 def _unless_other_data(weight: float | None, input: torch.Tensor) -> float | None:

@@ -35,6 +35,8 @@ class Pass:
         latest: The part that the script has received last.
         counts_at_batch: The ``TrainingCounts`` at that time.
         has_gradients: Whether autograd was enabled at that time.
+        started_at: The time of the start, on a clock that counts the events of all passes.
+        taken_at: The time of the latest batch.
         prefetch_check: The check of the script's use of the batches.
         zipped_check: That of another loader's pass whose batches share the backward passes.
     """
@@ -52,7 +54,7 @@ class Pass:
         self.prefetch_check = PrefetchCheck(*self._place)
         self.zipped_check: PrefetchCheck | None = None
         self._has_started = False
-        self._started_at = self._taken_at = next(_clock)
+        self.started_at = self.taken_at = next(_clock)
         self._depth = 0
         self._loading: deque[Part] = deque()  # read from the stream, and not yet taken
         self._unrequested: deque[Any] = deque()  # the keys of those that PyTorch has not requested
@@ -128,10 +130,10 @@ class Pass:
         self.stream.position.yielded += 1
         self.counts_at_batch = counts.copy()
         self.has_gradients = torch.is_grad_enabled()
-        self._taken_at = next(_clock)
+        self.taken_at = next(_clock)
         for other in _all_passes():  # zipped passes have both started before their batches
             is_peer = other is not self and other._place == self._place
-            if is_peer and (not other.is_running or other._taken_at < self._started_at):
+            if is_peer and (not other.is_running or other.taken_at < self.started_at):
                 other.prefetch_check.other = self.prefetch_check
         return True
 

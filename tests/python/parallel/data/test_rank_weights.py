@@ -9,6 +9,7 @@ import pytest
 import torch
 from support.training import rank_weights
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 pytestmark = [
@@ -228,6 +229,49 @@ def test_sync_batch_norm_keeps_other_data_of_a_rank_that_repeats_a_sample(hvd, i
         warns = pytest.warns(RuntimeWarning, match="has got 4 rows, and counts them")
         with warns if hvd.rank() else nullcontext(), torch.no_grad():
             torch.testing.assert_close(converted(other[hvd.rank()]), expected)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("affine", [True, False])
+@pytest.mark.parametrize("validation_rows", [1, 2])
+@pytest.mark.parametrize("place", ["before the loop", "in the step"])
+def test_reentrant_checkpoint_beside_a_kept_validation_iterator_is_exact(
+    hvd, place, validation_rows, affine
+):
+    torch.manual_seed(0)
+    layers = nn.Linear(2, 6), nn.Unflatten(1, (3, 2)), nn.BatchNorm1d(3, affine=affine), nn.Tanh()
+    trainer = Trainer(hvd, [hvd.size() + 1, hvd.size() - 1], nn.Sequential(*layers))
+    size = validation_rows * hvd.size()
+    validation = iter(hvd.wrap_loader(DataLoader(range(4 * size), size)))
+    with torch.no_grad():
+        next(validation)
+    for whole, part in zip(trainer.batches, trainer.loader, strict=True):
+        if place == "in the step":
+            with torch.no_grad():
+                next(validation)
+        for model, rows in (trainer.original, whole), (trainer.model, part):
+            model.zero_grad()
+            checkpoint(model[1:], model[0](rows), use_reentrant=True).exp().mean().backward()
+        trainer.assert_same_gradients()
+        torch.testing.assert_close(*(list(x.buffers()) for x in (trainer.model, trainer.original)))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("data", ["training", "inner loop"])
+def test_pass_without_gradients_beside_a_kept_iterator_omits_the_repeated_sample(hvd, data):
+    torch.manual_seed(0)
+    layers = nn.Linear(2, 6), nn.Unflatten(1, (3, 2)), nn.BatchNorm1d(3)
+    size = hvd.size() - (data == "training")
+    trainer, other = Trainer(hvd, [size], nn.Sequential(*layers)), torch.randn(1, 2).double()
+    kept = iter(hvd.wrap_loader(DataLoader(range(2 * hvd.size()), hvd.size())))
+    with torch.no_grad():
+        next(kept)
+    for part in trainer.loader:
+        with torch.no_grad():
+            for rows in [part] if data == "training" else hvd.wrap_loader(DataLoader(other)):
+                trainer.model(rows)
+    trainer.original(trainer.batches[0] if data == "training" else other)
+    torch.testing.assert_close(*(list(x.buffers()) for x in (trainer.model, trainer.original)))
 
 
 def add_gradients(model, loss):
