@@ -2,8 +2,9 @@
 
 A use is a backward pass, a step, or a call such as ``gather``. hora applies the division of the
 latest batch to it, and cannot see from which batch the values come. The check therefore lists the
-batches to which the use may belong, and warns if one of them would give another result. It never
-raises, because a correct script can make the same calls, for example if it skips a batch.
+batches to which the use may belong, and warns if one of them would give another result. A
+correct script can make the same calls, for example if it skips a batch. The only error is therefore
+a ``sum`` or ``gather`` after the loop that would lose or repeat rows.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from torch.compiler import is_dynamo_compiling
 
 from hora._internal.script_warnings import warn
 from hora.diagnosis.advice import DATA_PARALLEL_REMEDY
+from hora.errors import UsageError
 from hora.torch.loader.training_counts import counts
 
 _SEARCHED_FIELDS = 4  # of each container in a batch, so that the search visits few tokens
@@ -89,6 +91,7 @@ class PrefetchCheck:
 
         # Whether the batches differ in their divisions, and in the ranks that have no sample.
         self._sizes_vary = self._repeats_vary = False
+        self._own_repeats_vary = False  # without the previous iteration; equal on all ranks
         self._is_used = self._is_trained = False  # any batch so far
         self._is_ahead_of_calls = self._is_ahead_of_training = False
         self._is_called = {"sum": False, "gather": False}  # for the latest batch
@@ -111,12 +114,14 @@ class PrefetchCheck:
         for name, is_called in self._is_called.items():
             self._has_gap[name] |= self._batches > 0 and not is_called
             self._is_called[name] = False
+        if self._batches and self._effect(division, False) != self._effect(self._latest, False):
+            self._own_repeats_vary = True
         self._batches += 1
         self._latest, self._thread, self.other = division, get_ident(), None
         self._training_at_batch = counts.total
         self._has_gradients |= torch.is_grad_enabled()
         if self._may_warn:
-            self._last_two.append(_reference_to(batch))
+            self._last_two.append(reference_to(batch))
         if division not in self.divisions or self._batches == 1:
             self.divisions.add(division)
             self._sizes_vary = len(self.divisions) > 1
@@ -164,6 +169,13 @@ class PrefetchCheck:
         self._is_trained |= with_grad
         if name in self._is_called:
             self._is_called[name] = True
+            if self._own_repeats_vary and not self._is_running:
+                raise UsageError(
+                    f"loader.{name}: the loop has ended, and some of its batches had fewer samples "
+                    f"than the {self._ranks} ranks. A result for several batches would omit "
+                    "samples, or count repeated ones. Call it inside the loop for each batch, "
+                    "before you take the next, and combine the results"
+                )
         if self._may_warn and (cause := self._cause_of_doubt(name, needs_sizes, with_grad)):
             self._warn(f"loader.{name} may refer to another batch than the script's", cause)
 
@@ -223,7 +235,7 @@ class PrefetchCheck:
         )
 
 
-def _reference_to(batch: object) -> weakref.ref[Any] | None:
+def reference_to(batch: object) -> weakref.ref[Any] | None:
     """Returns a weak reference to one of the batch's first fields, or None if none permits it."""
     fields: Iterable[object]
     if isinstance(batch, (list, tuple)):
@@ -238,6 +250,6 @@ def _reference_to(batch: object) -> weakref.ref[Any] | None:
         except TypeError:
             return None
     for each in fields:
-        if type(each) not in _SCALARS and (reference := _reference_to(each)) is not None:
+        if type(each) not in _SCALARS and (reference := reference_to(each)) is not None:
             return reference
     return None

@@ -77,7 +77,8 @@ def wrap_loader(
     - A backward pass or a call such as ``gather`` may belong to another batch than the latest one,
       and that batch would give another result. The causes are a prefetcher, a window of batches,
       ``itertools.cycle``, a call after the loop, and a call on another loader. A script that only
-      skips batches makes the same calls, and also gets the warning.
+      skips batches makes the same calls, and also gets the warning. ``sum`` and ``gather`` after
+      the loop raise ``UsageError`` if its batches differ in the ranks that have no sample.
     - A rank without a sample loses gradients that the script has assigned, or has accumulated after
       ``set_weight``.
 

@@ -507,6 +507,8 @@ READERS = {
     "list": list,
     "list of copies": lambda loader: list(map(torch.clone, loader)),
 }
+# The iteration of these readers still runs at the last use.
+RUNNING_READERS = "endless prefetcher", "thread"
 USES = {
     "step": lambda loader, trainer, batch: trainer.step(),
     "gather": lambda loader, trainer, batch: loader.gather(batch),
@@ -532,7 +534,12 @@ def test_use_of_an_earlier_batch_causes_a_warning_if_the_result_may_be_wrong(hvd
     size = hvd.size()
     for last, wrong in (1, USES), (size + 1, ["step", "mean", "part_size"]), (size, []):
         for name, use in USES.items():
-            messages = warnings_of_use(hvd, READERS[reader], use, [2 * size, 2 * size, last])
+            sizes = [2 * size, 2 * size, last]
+            if last == 1 and name in ("sum", "gather") and reader not in RUNNING_READERS:
+                with pytest.raises(hvd.UsageError, match=f"loader.{name}: the loop has ended"):
+                    warnings_of_use(hvd, READERS[reader], use, sizes)
+                continue
+            messages = warnings_of_use(hvd, READERS[reader], use, sizes)
             assert bool(messages) == (name in wrong), (last, name)
             assert all(f"multiple of {size}" in x and "hvd.data_parallel" in x for x in messages)
 
@@ -646,16 +653,27 @@ def test_training_after_a_break_with_a_repeated_sample_causes_a_warning(hvd):
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("trains", [True, False], ids=["training", "validation"])
 @pytest.mark.parametrize("call", ["mean", "sum", "gather"])
-def test_call_after_the_loop_causes_a_warning_if_it_may_lose_a_total(hvd, trains, call):
+def test_call_after_the_loop_raises_if_it_may_lose_a_total(hvd, trains, call):
     trainer, size = Trainer(hvd), hvd.size()
     for last in 1, size + 1:
         loader = DataLoader(range(2 * size + last), 2 * size)
         loader = hvd.wrap_loader(loader, trainer.optimizer)
         with warnings_of_all_ranks(hvd) as messages:
             batches = [batch for batch in loader if not (trains and trainer.step())]
-            USES[call](loader, trainer, batches[-1])
-        assert len(messages) == (last == 1 and call != "mean")
-        assert all("Call it inside the loop for each batch" in message for message in messages)
+            raises = pytest.raises(hvd.UsageError, match="Call it inside the loop for each batch")
+            with raises if last == 1 and call != "mean" else nullcontext():
+                USES[call](loader, trainer, batches[-1])
+        assert not messages
+
+
+@pytest.mark.ranks(2)
+def test_remedy_for_a_call_after_the_loop_gives_all_rows(hvd):
+    samples = torch.arange(4 * hvd.size() + 1)
+    loader = hvd.wrap_loader(DataLoader(samples, 2 * hvd.size()))
+    with warnings_of_all_ranks(hvd) as messages:
+        results = [(loader.gather(part), loader.sum(len(part))) for part in loader]
+    rows, counts = zip(*results, strict=True)
+    assert torch.cat(rows).equal(samples) and sum(counts) == len(samples) and not messages
 
 
 @pytest.mark.ranks(2)
