@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any
@@ -15,6 +16,10 @@ from hora.data.dataset_check import DatasetCheck
 from hora.data.weighted_sampling import WeightedDraw, per_sample_tensor, stratified_order
 from hora.diagnosis.advice import STREAM_REMEDY
 from hora.errors import UsageError
+
+# The distributed samplers whose iteration has started, by id. SyncBatchNorm looks for those that
+# the script iterates itself, so its observer of loaders removes the others.
+iterated_samplers: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
 
 
 class DistributedSampler(Sampler[int]):
@@ -139,6 +144,7 @@ class DistributedSampler(Sampler[int]):
         return (count + self.num_replicas - 1) // self.num_replicas
 
     def __iter__(self) -> Iterator[int]:
+        iterated_samplers[id(self)] = self
         return _SamplerIterator(self)
 
     def _indices(self, cursor: _Cursor) -> Generator[int, None, None]:

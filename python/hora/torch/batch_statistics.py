@@ -15,13 +15,13 @@ Its ``batch_norm_gather_stats_with_counts`` is not used: the host must first rem
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
-from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
 from hora.core.ops import ReduceOp
+from hora.errors import UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.divided.scope import enclosing_span, layer_collective
 from hora.torch.loader.layer_weights import loader_weight
@@ -41,7 +41,12 @@ def sync_normalize(
     input: torch.Tensor, weight: torch.Tensor | None, *more: Any
 ) -> tuple[torch.Tensor, ...]:
     """Applies ``_SyncNormalize`` and returns (output, mean, variance, count)."""
-    arguments = input, weight, *more, _rank_weight(weight, input)
+    arguments = (
+        _dense(input) if _is_fused(input) else input,
+        weight,
+        *more,
+        _rank_weight(weight, input),
+    )
     return tuple(_SyncNormalize.apply(*arguments))  # type: ignore[no-untyped-call,unused-ignore]
 
 
@@ -64,8 +69,6 @@ class _SyncNormalize(torch.autograd.Function):
         process_set: ProcessSet,
         rank_weight: float | None,
     ) -> tuple[torch.Tensor, ...]:
-        if _is_fused(input):
-            input = _dense(input)
         source = input if _is_fused(input) else _upcast(input)
         mean, variance, counts, count = _gather_statistics(
             source, name, process_set, is_repeated=rank_weight == 0
@@ -88,9 +91,23 @@ class _SyncNormalize(torch.autograd.Function):
         return result.to(input.dtype), mean, variance, count
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor | None, *_: Any) -> tuple[Any, ...]:
-        input, weight, center, inv_std, counts = ctx.saved_tensors
+        apply: Callable[..., tuple[Any, ...]] = _Gradients.apply
+        return *apply(ctx, gradient, *ctx.saved_tensors), None, None, None, None
+
+
+class _Gradients(torch.autograd.Function):
+    """The gradients of ``_SyncNormalize``, whose own derivative raises.
+
+    ``once_differentiable`` would silently omit that derivative for a constant incoming gradient,
+    and in ``torch.autograd.grad``.
+    """
+
+    @staticmethod
+    def forward(
+        _ctx: Any, ctx: Any, gradient: torch.Tensor | None, *saved: Any
+    ) -> tuple[torch.Tensor | None, ...]:
+        input, weight, center, inv_std, counts = saved
         if gradient is None:
             gradient = torch.zeros_like(input)
         start = _start_fused_backward if _is_fused(input) else _start_backward
@@ -105,10 +122,15 @@ class _SyncNormalize(torch.autograd.Function):
             grad_input,
             grad_weight if needs_weight else None,
             grad_bias if needs_bias else None,
-            None,
-            None,
-            None,
-            None,
+        )
+
+    @staticmethod
+    def backward(ctx: Any, *_: Any) -> NoReturn:
+        raise UsageError(
+            "SyncBatchNorm: the backward pass needs the layer's second derivative, as for a "
+            "gradient penalty, but the synchronized statistics have none. Use GroupNorm or "
+            "LayerNorm in its place. With model = hvd.data_parallel(model), you can instead "
+            "compute the penalty from model.module(inputs), outside any divided call"
         )
 
 

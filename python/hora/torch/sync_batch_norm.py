@@ -19,6 +19,7 @@ from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
+from hora.torch.batch_norm_scope import gets_part, register_layer
 from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
@@ -41,7 +42,12 @@ class SyncBatchNorm(_BatchNorm):
     mode there is no communication. The other arguments are those of ``torch.nn.BatchNorm2d``.
 
     The input gradient accounts for all ranks. The gradients of ``weight`` and ``bias`` are local,
-    for ``DistributedOptimizer`` to reduce. Second derivatives are not supported.
+    for ``DistributedOptimizer`` to reduce. A second derivative through the synchronized statistics
+    raises ``UsageError``.
+
+    In a module of ``data_parallel``, or once it has trained in a divided call, the layer acts as
+    plain ``BatchNorm`` outside calls, where each rank has the whole batch. It still synchronizes
+    while the script uses the batches of ``wrap_loader`` or of a distributed sampler.
 
     On the batches of ``wrap_loader``, the layer uses the rank weights, and omits a sample that a
     rank only repeats. Its outputs and gradients are thus those of one process, with any parts. It
@@ -64,6 +70,14 @@ class SyncBatchNorm(_BatchNorm):
         super().__init__(num_features, eps, momentum, affine, track_running_stats, device, dtype)
         self.process_set = process_set
         self._name: str | None = None
+        register_layer(self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        register_layer(self)
+
+    def _synchronizes(self) -> bool:
+        return self.training and rank_in_set(self.process_set)[1] > 1 and gets_part(self)
 
     def _check_input_dim(self, input: torch.Tensor) -> None:
         if input.dim() < 2 or input.shape[1] != self.num_features:
@@ -74,7 +88,7 @@ class SyncBatchNorm(_BatchNorm):
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """Normalizes ``input`` per channel. Updates the running statistics in training mode."""
-        if not self.training or rank_in_set(self.process_set)[1] == 1:
+        if not self._synchronizes():
             return super().forward(input)
         self._check_input_dim(input)
         result, mean, variance = self._sync_batch_norm(input, self.weight, self.bias, self.eps)
@@ -134,7 +148,7 @@ def _forward_given(
     module: SyncBatchNorm, forward: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
     """Calls a custom ``forward`` with ``batch_norm`` synchronized. Pickles refer to this name."""
-    if not module.training or rank_in_set(module.process_set)[1] == 1:
+    if not module._synchronizes():
         return forward(*args, **kwargs)
     with _SyncBatchNormMode(module):
         return forward(*args, **kwargs)
@@ -258,6 +272,7 @@ def _convert_layer(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm
         result.__dict__["forward"] = partial(_forward_given, result, result.forward)
     result.process_set = process_set
     result._name = None
+    register_layer(result, module)
     return result
 
 

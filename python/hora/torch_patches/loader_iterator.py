@@ -3,7 +3,8 @@
 Reason: the constructor draws a seed. After a failure it runs at other steps than in an
 uninterrupted job, which would shift all later random numbers. An iterator from before a
 failure ignores the restored position, and a sampler the new group, which only ``__next__`` can
-report.
+report. ``SyncBatchNorm`` must know whether a loader or a ``DistributedSampler``, whose ``__iter__``
+is patched too, has given this rank only a part of a batch.
 PyTorch versions: all.
 """
 
@@ -14,6 +15,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
+from torch.utils.data import DistributedSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 
@@ -41,3 +43,34 @@ def patch_loader_iterator(
 
     _BaseDataLoaderIter.__init__ = construct  # type: ignore[method-assign]
     _BaseDataLoaderIter.__next__ = read  # type: ignore[method-assign]
+
+
+@functools.cache
+def observe_batches(on_batch: Callable[[Any, Any], None], on_end: Callable[[Any], None]) -> None:
+    """Calls ``on_batch(iterator, batch)`` after each batch, and then ``on_end``. Idempotent."""
+    original = _BaseDataLoaderIter.__next__
+
+    @functools.wraps(original)
+    def read(self: Any) -> Any:
+        try:
+            batch = original(self)
+        except StopIteration:
+            on_end(self)
+            raise
+        on_batch(self, batch)
+        return batch
+
+    _BaseDataLoaderIter.__next__ = read  # type: ignore[method-assign]
+
+
+@functools.cache
+def observe_distributed_samplers(on_iteration: Callable[[Any], None]) -> None:
+    """Calls ``on_iteration(sampler)`` at the start of each iteration. Idempotent."""
+    original = DistributedSampler.__iter__
+
+    @functools.wraps(original)
+    def iterate(self: Any) -> Any:
+        on_iteration(self)
+        return original(self)
+
+    DistributedSampler.__iter__ = iterate  # type: ignore[method-assign]

@@ -14,6 +14,7 @@ from hora.membership.detect import is_elastic
 from hora.torch.divided.call import Call, Function, start_call
 from hora.torch.divided.fields import without_fields
 from hora.torch.divided.history import History
+from hora.torch.divided.layers import add_layers_of
 from hora.torch.divided.module import DividedContainer, DividedModule
 from hora.torch.divided.options import Dims, MaskSource, Names, Options, Shares, Signature
 from hora.torch.parts.divided_field import DividedField
@@ -134,6 +135,7 @@ def data_parallel(
         return _divide(options, [], function)
     module = function.module if isinstance(function, DividedModule) else function
     assert isinstance(module, nn.Module)
+    add_layers_of(module)
     kind = DividedContainer if hasattr(module, "__getitem__") else DividedModule
     return kind(module, functools.partial(_divide, options, [module]), rebuild)
 

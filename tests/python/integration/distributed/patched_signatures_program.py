@@ -41,7 +41,11 @@ INSTALLERS = {
     "elastic_ddp": patch_elastic_ddp,
     "elastic_init": lambda x: x.patch_init_process_group(False),
     "gloo_constructor": lambda x: x.patch_gloo_constructor(c10d, unused),
-    "loader_iterator": lambda x: x.patch_loader_iterator(unused),
+    "loader_iterator": lambda x: (
+        x.patch_loader_iterator(unused),
+        x.observe_batches(unused, unused),
+        x.observe_distributed_samplers(unused),
+    ),
     "nccl_launches": patch_nccl_launches,
     "optimizer_steps": lambda x: x.patch_steps(unused),
     "rendezvous_handlers": lambda x: x.patch_rendezvous_handlers(),

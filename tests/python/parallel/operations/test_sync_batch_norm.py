@@ -202,7 +202,7 @@ def test_invalid_use_is_rejected(hvd):
         layer(torch.randn(0, 3))
     x = torch.randn(4, 3, requires_grad=True)
     (grad,) = torch.autograd.grad(layer(x).square().sum(), x, create_graph=True)
-    with pytest.raises(RuntimeError, match="once_differentiable"):
+    with pytest.raises(hvd.UsageError, match=r"SyncBatchNorm: .* second derivative"):
         grad.sum().backward()
 
 
