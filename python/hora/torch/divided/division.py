@@ -48,7 +48,11 @@ class Division(NamedTuple):
             rows = self.view(whole, dim)
             return rows.clone() if isinstance(keys, range) else rows
         if isinstance(whole, numpy.ndarray):
-            return whole.take(keys, dim)
+            if whole.flags.c_contiguous:
+                return whole.take(keys, dim)
+            # take() would first copy the whole array.
+            rows = numpy.moveaxis(whole, dim, 0)[numpy.asarray(keys, numpy.int64)]
+            return numpy.moveaxis(rows, 0, dim)
         return [whole[each] for each in keys]
 
     def view(self, whole: torch.Tensor, dim: int) -> torch.Tensor:

@@ -139,7 +139,8 @@ def _of_tensor(tensor: torch.Tensor) -> Fingerprint:
         chunks = (each.dequantize() for each in chunks)
     if tensor.is_cuda:
         shorts = [_shortened(finite(_flat(each).float())) for each in chunks]
-        return of_rows(_joined(shorts)[None], tolerance_of(tensor))[0]
+        short = shorts[0] if len(shorts) == 1 else _shortened(torch.cat(shorts))
+        return of_rows(short[None], tolerance_of(tensor))[0]
     if tensor.is_floating_point() or tensor.is_complex() or tensor.is_quantized:
         return _on_host(chunks, tolerance_of(tensor))
     return _of_checksums([_core.checksum([each.contiguous()]) for each in chunks])
@@ -175,24 +176,21 @@ def _flat(chunk: torch.Tensor) -> torch.Tensor:
     return (torch.view_as_real(chunk.resolve_conj()) if chunk.is_complex() else chunk).reshape(-1)
 
 
-def _joined(shorts: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Returns the ``_shortened`` vector of a tensor, given those of its chunks."""
-    return shorts[0] if len(shorts) == 1 else _shortened(torch.cat(list(shorts)))
-
-
 def _of_checksums(checksums: Sequence[int]) -> float:
     return 2.0 * checksums[0] if len(checksums) == 1 else text_digest(repr(checksums))
 
 
 def _on_host(chunks: Iterable[torch.Tensor], tolerance: float) -> float:
     """Returns the same as ``of_rows``. NumPy's operators have a fraction of the overhead."""
-    shorts = []
+    shorts = bytearray()  # a list of small tensors would fragment the memory of the large ones
     for flat in map(_flat, chunks):
-        short = _shortened(flat.resolve_neg())
-        if not math.isfinite(numpy.vdot(array := short.numpy(), array)):
-            short = _shortened(finite(flat.float()))
-        shorts.append(short)
-    return _of_vector(_joined(shorts).numpy(), tolerance)
+        array = _shortened(flat.resolve_neg()).numpy()
+        if not math.isfinite(numpy.vdot(array, array)):
+            array = _shortened(finite(flat.float())).numpy()
+        shorts += array.tobytes()
+    if len(shorts) > array.nbytes:
+        array = _shortened(torch.frombuffer(shorts, dtype=torch.float64)).numpy()
+    return _of_vector(array, tolerance)
 
 
 def _of_vector(array: NDArray[numpy.float64], tolerance: float) -> float:
