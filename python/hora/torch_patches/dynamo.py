@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar, cast
 
 import torch
@@ -56,3 +58,22 @@ def never_compile_methods(*classes: type) -> None:
     for member in members:
         if inspect.isfunction(member) and member not in getters:
             never_compile(member)
+
+
+@contextmanager
+def on_compile_start(function: Callable[[], object]) -> Iterator[None]:
+    """Returns a context in which Dynamo calls ``function`` before it traces, if it is imported."""
+
+    def callback(*_arguments: object) -> None:
+        function()
+
+    handler = getattr(sys.modules.get("torch._dynamo"), "callback_handler", None)
+    if handler is None:
+        yield
+        return
+    handler.register_start_callback(callback)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # torch.compiler.reset() has removed it
+            handler.remove_start_callback(callback)

@@ -167,10 +167,12 @@ NAMES = {
         "torch": "_dynamo.variables.distributed.ProcessGroupVariable",
         "torch._C": "_cuda_hasPrimaryContext _storage_Use_Count",
         "torch._dynamo.OptimizedModule()": "_orig_mod",
+        "torch._dynamo.callback_handler": "register_start_callback remove_start_callback",
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",
-        "torch._dynamo.eval_frame.DisableContext()": "_torchdynamo_disable",
+        "torch._dynamo.eval_frame.DisableContext()": """
+            _torchdynamo_disable _torchdynamo_disable_msg""",
         "torch.utils.data._utils": "MP_STATUS_CHECK_INTERVAL",
         "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()": "_send_idx",
         "torchdata.stateful_dataloader.StatefulDataLoader()": "_initial_iter_for_state_dict",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import numpy
@@ -10,18 +11,16 @@ import torch
 from torch.nn.utils.rnn import PackedSequence
 
 from hora.errors import UsageError
+from hora.torch.divided.dims_advice import dimension_error, in_dims_text, rows_error
 from hora.torch.divided.division import Division, Piece
-from hora.torch.divided.leaves import Leaf, Samples, describe, leaves_of
+from hora.torch.divided.history import History
+from hora.torch.divided.leaves import Leaf, Samples, describe, has_leaves, leaves_of
 from hora.torch.divided.masks import find_padding
 from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of
 from hora.torch.divided.padding import NO_PADDING, Padding
 from hora.torch.divided.tensor_types import with_subclass_of
+from hora.torch.divided.whole_lists import Guard, is_long_list_of_scalars
 from hora.torch.parts.containers import Path, Step, replace
-
-_ROWS_REMEDY = (
-    "Give the dimension of the rows with in_dims, and None for an argument without rows, as in "
-    "in_dims={{{name!r}: None}}. Mark a list with one item per row as hvd.Samples(items)"
-)
 
 
 class Arguments:
@@ -49,8 +48,11 @@ class Arguments:
         self.leaves = [
             _leaf(path, value, dim_of("in_dims", options.in_dims, path), options)
             for step, root in roots
-            for path, value in leaves_of(root, "in_dims", options.in_dims, (step,))
+            for path, value in leaves_of(root, "in_dims", options.in_dims, (step,), _has_leaves)
         ]
+        for leaf in self.leaves:
+            if leaf.dim and not 0 < leaf.dim < leaf.value.ndim:
+                raise dimension_error(self.leaves, options.in_dims, leaf, describe(leaf.value))
         self.padding = NO_PADDING
 
     def describe(self) -> dict[str, str]:
@@ -67,14 +69,33 @@ class Arguments:
                 "Pass the batch as tensors or arrays, in lists, tuples, mappings or dataclasses, "
                 "or as hvd.Samples(items). To run a module undivided, call its attribute module"
             )
-        first = divided[0]
-        for other in divided[1:]:
-            if other.rows != first.rows:
-                remedy = _ROWS_REMEDY.format(name=other.path[0].key)
-                raise UsageError(
-                    f"data_parallel: {_rows_text(first)}, but {_rows_text(other)}. {remedy}"
-                )
-        return first.rows
+        if len({each.rows for each in divided}) > 1:
+            raise rows_error(self.leaves, self._options.in_dims)
+        return divided[0].rows
+
+    def guard_lists(self, total: int, history: History) -> dict[Path, Guard]:
+        """Returns the guards of the lists that have had one item per row in every call."""
+        guards = {}
+        for leaf in self.leaves:
+            if type(leaf.value) not in (list, tuple):
+                continue
+            if len(leaf.value) != total:
+                history.constant_lists.add(leaf.name)
+            elif (
+                leaf.name not in history.constant_lists
+                and is_long_list_of_scalars(leaf.value)
+                and dim_of("in_dims", self._options.in_dims, leaf.path) is not None
+            ):
+                guards[leaf.path] = Guard.of(leaf.value, partial(self._explain_list, leaf))
+        return guards
+
+    def _explain_list(self, leaf: Leaf) -> str:
+        option = in_dims_text(self.leaves, self._options.in_dims, {leaf.path: None})
+        return (
+            f"data_parallel: the function reads {leaf.name}, a {type(leaf.value).__name__} with "
+            f"{len(leaf.value)} items for as many rows, which every rank gets whole. If it has one "
+            f"item per row, pass hvd.Samples({leaf.name}). If it is a constant, pass {option}"
+        )
 
     def device(self) -> torch.device:
         """Returns the GPU of the first argument that is on one, or else the CPU."""
@@ -136,13 +157,11 @@ def _leaf(path: Path, value: Any, dim: int | None, options: Options) -> Leaf:
         )
     if dim is None or not isinstance(value, (torch.Tensor, numpy.ndarray)) or not value.ndim:
         return Leaf(path, value, None)
-    leaf = Leaf(path, value, dim % value.ndim)
-    if not -value.ndim <= dim < value.ndim:
-        raise UsageError(
-            f"data_parallel: {leaf.name} is {describe(value)}, which has no dimension {dim}. "
-            + _ROWS_REMEDY.format(name=path[0].key)
-        )
-    return leaf
+    return Leaf(path, value, dim % value.ndim if -value.ndim <= dim < value.ndim else dim)
+
+
+def _has_leaves(value: Any) -> bool:
+    return has_leaves(value) and not is_long_list_of_scalars(value)
 
 
 def _remedy_for_indivisible(value: Any, options: Options) -> str:
@@ -162,9 +181,3 @@ def _remedy_for_indivisible(value: Any, options: Options) -> str:
         return ""
     conversion = "to_dense" if value.is_mkldnn else "to_sparse_coo"
     return f"Pass {{}}.{conversion}(), and convert it back inside the function"
-
-
-def _rows_text(leaf: Leaf) -> str:
-    if isinstance(leaf.value, Samples):
-        return f"{leaf.name} has {leaf.rows} samples"
-    return f"{leaf.name} has {leaf.rows} rows in dimension {leaf.dim} of {list(leaf.value.shape)}"

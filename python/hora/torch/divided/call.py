@@ -25,14 +25,19 @@ from hora.torch.divided.history import History
 from hora.torch.divided.join import Join, Usage
 from hora.torch.divided.model_state import ModelState
 from hora.torch.divided.observer import Observer, PieceArguments
-from hora.torch.divided.options import Options, Signature
+from hora.torch.divided.options import UNSTATED_DIMS, Options, Signature
 from hora.torch.divided.outputs import Outputs
 from hora.torch.divided.results import Context, version_of
 from hora.torch.divided.scope import Span, enclosing_span, next_node_number, this_thread
 from hora.torch.divided.selection import select_rows
+from hora.torch.divided.sequence_layers import SequenceLayers
+from hora.torch.divided.small_batches import small_batches
 from hora.torch.divided.speeds import NO_REPORT, Speeds, current_speeds
 from hora.torch.divided.ties import Ties
+from hora.torch.divided.tracing import is_recorded
 from hora.torch.divided.unjoined import PendingTotal
+from hora.torch.divided.whole_lists import Guard, explain_type_error, release_all
+from hora.torch.parts.containers import Path
 from hora.torch.parts.error_transfer import add_note, describe_error
 from hora.torch.parts.part import Part
 from hora.torch.parts.results import BatchResults, Select
@@ -59,6 +64,8 @@ class _Entered(NamedTuple):
     arguments: Arguments
     division: Division
     state: ModelState
+    guards: dict[Path, Guard]
+    layers: SequenceLayers
 
 
 class _Left(NamedTuple):
@@ -75,6 +82,8 @@ def start_call(function: Function) -> Call | None:
         return None
     if torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0:
         return None  # the collectives would drop the tangents or the batch dimensions
+    if is_recorded(function.history):
+        return None
     call_counts.with_grad += torch.is_grad_enabled()
     return None if runtime.size() == 1 and function.options.mask is None else Call(function)
 
@@ -126,10 +135,15 @@ class Call:
         self._inside.callback(self._close_span)
         division = self._divide(arguments)
         state = ModelState(function.name, function.original, arguments.leaves, self._owner.number)
-        self._entered = _Entered(arguments, division, state)
+        guards = arguments.guard_lists(division.part.total, function.history)
+        layers = SequenceLayers()
+        self._entered = _Entered(arguments, division, state, guards, layers)
         self.span = self.span._replace(has_rows=bool(division.part.size))
         own = select_rows(arguments.leaves, division, self._owner, self._ties)
-        pieces = list(arguments.pieces(arguments.leaves, division, own))
+        pieces = list(arguments.pieces(arguments.leaves, division, own | guards))
+        self._inside.callback(release_all, guards.values())
+        if function.options.in_dims is UNSTATED_DIMS and not function.history.has_checked_layers:
+            layers.watch(state.models, [each.size for each in division.pieces], self._inside)
         if function.options.mask is not None:
             state.reject_batch_norm(self._inside)
         if self._ranks > 1:
@@ -143,18 +157,27 @@ class Call:
         return pieces
 
     @never_compile
+    def explain(self, error: TypeError) -> None:
+        """Raises a clearer error for one of the function, if the call has caused it."""
+        assert self._entered is not None
+        explain_type_error(self._entered.guards.values(), error)
+
+    @never_compile
     def leave(self, outputs: list[Any]) -> None:
         """Prepares the results of the pieces for ``join``."""
         if self._failure is not None:  # the function has caught it
             raise self._failure
         assert self._entered is not None
-        arguments, division, state = self._entered
+        arguments, division, state, guards, _ = self._entered
+        release_all(guards.values())
         options, history = self._function.options, self._function.history
         returned = Outputs(outputs, options.out_dims, self._with_totals)
         batch = self.next_collective(_END, is_last=True)
         context = Context(options, division, arguments.padding, batch, self._totals, history)
         returned.classify(context)
         self._inside.close()
+        if self._rank == 0 and self.graph_task < 0:
+            small_batches.count(division, state.models, returned.results)
         join = Join(
             context,
             self._owner,
@@ -169,10 +192,15 @@ class Call:
     @never_compile
     def join(self) -> Any:
         """Returns the result of the whole batch. Collective."""
-        assert self._left is not None
+        assert self._entered is not None and self._left is not None
+        layers = self._entered.layers
         outputs, join = self._left
         try:
-            exchanged = join.exchange(Usage(self._used_generators, *self._speed_report))
+            exchanged = join.exchange(
+                Usage(self._used_generators, *self._speed_report, bool(layers.finding))
+            )
+            layers.check(exchanged.usage.has_divided_time)
+            self._function.history.has_checked_layers = True
             if self._generators is not None:
                 self._generators.advance(set(map(int, exchanged.usage.generators)))
             if self._speeds is not None:

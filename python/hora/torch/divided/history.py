@@ -12,3 +12,7 @@ class History:
     # By the name of a result: a shape that has not had the rows of its part. It does not count as
     # rows in a later batch whose parts happen to have its size.
     shapes_without_rows: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    # The names of the lists among the arguments whose length has differed from the number of rows.
+    constant_lists: set[str] = field(default_factory=set)
+    has_checked_layers: bool = False  # see SequenceLayers
+    has_been_traced: bool = False  # by torch.jit.trace

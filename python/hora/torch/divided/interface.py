@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 from torch import nn
 
@@ -16,13 +16,51 @@ from hora.torch.divided.fields import without_fields
 from hora.torch.divided.history import History
 from hora.torch.divided.layers import add_layers_of
 from hora.torch.divided.module import DividedContainer, DividedModule
-from hora.torch.divided.options import Dims, MaskSource, Names, Options, Shares, Signature
+from hora.torch.divided.options import (
+    UNSTATED_DIMS,
+    Dims,
+    MaskSource,
+    Names,
+    Options,
+    Shares,
+    Signature,
+)
+from hora.torch.divided.tracing import GRAPH_BREAK_REASON
 from hora.torch.parts.divided_field import DividedField
 from hora.torch_patches.dynamo import never_compile_frame
 
 __all__ = ["data_parallel"]
 
 Divided = TypeVar("Divided", bound=Callable[..., Any])
+
+# The parameters of nn.DataParallel, each with its replacement.
+_REPLACEMENTS = {
+    "module": "Pass the module as the first argument, without its name",
+    "device_ids": (
+        "Remove it, and start one rank per GPU with `horarun -np N python train.py`. "
+        "CUDA_VISIBLE_DEVICES selects the GPUs"
+    ),
+    "output_device": "Remove it, because each rank gets the results on its own device",
+    "dim": "Pass in_dims={value!r}, out_dims={value!r} instead",
+}
+
+
+def _rejecting_options_of_nn_data_parallel(function: Divided) -> Divided:
+    """Makes ``function`` name the replacements of the arguments of ``nn.DataParallel``."""
+
+    @functools.wraps(function)
+    def checked(*args: Any, **kwargs: Any) -> Any:
+        given = dict(list(zip(_REPLACEMENTS, args, strict=False))[1:]) | kwargs
+        faults = [
+            f"{name} is an argument of nn.DataParallel. {remedy.format(value=given[name])}"
+            for name, remedy in _REPLACEMENTS.items()
+            if name in given
+        ]
+        if faults:
+            raise UsageError(f"data_parallel: {'. '.join(faults)}")
+        return function(*args, **kwargs)
+
+    return cast(Divided, checked)
 
 
 @overload
@@ -50,10 +88,11 @@ def data_parallel(
     shares: Shares | None = ...,
     stride: int | Sequence[int] = ...,
 ) -> Callable[[Divided], Divided]: ...
+@_rejecting_options_of_nn_data_parallel
 def data_parallel(
     function: Any = None,
     *,
-    in_dims: Dims = 0,
+    in_dims: Dims = UNSTATED_DIMS,
     out_dims: Dims = 0,
     mask: MaskSource | Sequence[MaskSource] | None = None,
     padded: Names = (),
@@ -72,23 +111,27 @@ def data_parallel(
     The call is collective. Inside it, each rank draws its own random numbers from PyTorch, NumPy
     and ``random``: from the global generators, and from those among the arguments, unless
     ``in_dims`` gives them None. Other generators stay shared. If the function raises on one rank,
-    all ranks raise. The function runs undivided before ``init()``, inside another divided call, and
-    under the transforms of ``torch.func`` or forward-mode differentiation.
+    all ranks raise. The function runs undivided before ``init()``, inside another divided call,
+    under the transforms of ``torch.func`` or forward-mode differentiation, and in
+    ``torch.jit.trace`` and ``torch.export``.
 
     The result for a module has the attributes and the ``state_dict`` keys of the original. Its
-    attribute ``module`` and its other methods run undivided. Without ``function``, the result is a
-    decorator.
+    attribute ``module`` and its other methods run undivided. Its ``load_state_dict`` also accepts
+    the keys of ``nn.DataParallel``. Without ``function``, the result is a decorator.
 
     Lists, tuples, mappings, namedtuples and dataclasses are containers, whose tensors and NumPy
     arrays are divided and joined. A result that cannot be joined, such as a cache, a tensor
     without the rows of its part or a loss that differs between the ranks, raises when the script
-    uses it.
+    uses it. Every rank gets a list of numbers or strings whole. If it has more than four items, and
+    has had one per row in every call, reading it raises: pass ``Samples``, or None in ``in_dims``.
 
     Args:
         function: A module, or any other callable.
         in_dims: The dimension of the rows in the arguments, or None for an argument without rows.
             A tuple has one item for each positional parameter. A dict has items for the names of
             parameters, keys or fields, and all others have the dimension 0. Both may be nested.
+            Unless it is stated, the first call raises if it divides the time of a recurrent or
+            attention layer.
         out_dims: The same for the results. A result with None must be equal on all ranks.
         mask: The name of the argument that is nonzero for real positions, or a function of the
             arguments that returns such a mask of shape ``[rows, positions]`` or the rows' lengths.
@@ -160,13 +203,18 @@ def _divide(
         try:
             outputs = []
             for own_args, own_kwargs in call.enter(args, kwargs):
-                outputs.append(function(*own_args, **own_kwargs))
+                try:
+                    outputs.append(function(*own_args, **own_kwargs))
+                except TypeError as error:
+                    call.explain(error)
+                    raise
             call.leave(outputs)
         except BaseException as error:
             call.fail(error)
             raise
         return call.join()
 
+    divided._torchdynamo_disable_msg = GRAPH_BREAK_REASON  # type: ignore[attr-defined]
     observer = Call.observer
     result = divided if observer is None else observer.wrap(shared, function, divided)
     # The attributes of a compiled function would let torch.compile bypass the division.

@@ -38,6 +38,7 @@ class Usage(NamedTuple):
     generators: Any  # the bits of those that the function has used
     seconds: Any  # of an earlier lap, for shares="auto"
     load: Any  # of that lap
+    has_divided_time: Any  # see SequenceLayers
 
 
 class _Header(NamedTuple):

@@ -107,6 +107,7 @@ class ModelState:
         self._number = number
         given = ((each.name, each.value) for each in arguments if each.dim is None)
         references = References(function, given)
+        self.models = list(references.modules.values())
         self._tensor_names = references.tensor_names
         self._is_module = isinstance(function, nn.Module)
         self._has_models = bool(references.modules)
@@ -230,6 +231,7 @@ def _describe(slot: Slot) -> tuple[str, str]:
 def _reject(path: str, _layer: nn.Module, _inputs: object) -> NoReturn:
     raise UsageError(
         f"data_parallel: the BatchNorm layer {path!r} is in training mode. With mask, it would "
-        "normalize rows of similar lengths without their padding, which biases it. Remove mask, "
-        "put the layer in eval() mode, or use LayerNorm or GroupNorm"
+        "normalize rows of similar lengths without their padding, which biases it. Remove mask "
+        "and call hvd.convert_sync_batchnorm(model), put the layer in eval() mode, or use "
+        "LayerNorm or GroupNorm"
     )

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Iterator
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torch import nn
 
+from hora.torch.divided.tracing import GRAPH_BREAK_REASON
 from hora.torch_patches.dynamo import never_compile_frame
 
 Divide = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -19,6 +21,7 @@ _CHAINED = frozenset(
     to_empty train type xpu""".split()  # noqa: SIM905
 )
 _OWN = frozenset({"__call__", "__copy__", "__deepcopy__", "__reduce__", "__reduce_ex__"})
+_PREFIX = "module."  # of the keys of nn.DataParallel and DDP
 _STATE = "hora.divided"  # not an identifier, so that no attribute of a module has this name
 
 
@@ -55,6 +58,7 @@ class DividedModule(nn.Module):
         """Calls the original, with its hooks, on this rank's part of the arguments."""
         return _state_of(self).call(*args, **kwargs)
 
+    __call__._torchdynamo_disable_msg = GRAPH_BREAK_REASON  # type: ignore[attr-defined]
     forward = __call__  # for callers that read the class
 
     @never_compile_frame
@@ -67,6 +71,8 @@ class DividedModule(nn.Module):
         value = getattr(state.module, name)
         if name == "forward":
             return state.divided_forward(value)
+        if name in _LOADERS:
+            return _LOADERS[name](state.module, value)
         return (
             _returning(self, state.module, value) if name in _CHAINED and callable(value) else value
         )
@@ -135,3 +141,43 @@ def _returning(proxy: DividedModule, module: nn.Module, method: Callable[..., An
         return proxy if result is module else result
 
     return call
+
+
+def _has_prefix(module: nn.Module, keys: list[Any], path: str) -> bool:
+    """Returns whether all keys have ``_PREFIX`` after ``path``, and no key of the module has."""
+    if not keys or not all(isinstance(x, str) and x.startswith(path + _PREFIX) for x in keys):
+        return False
+    return not any(each.startswith(_PREFIX) for each in module.state_dict())
+
+
+def _loader_of_root(module: nn.Module, load: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a ``load_state_dict`` that accepts ``_PREFIX``, and leaves its argument unchanged."""
+
+    @functools.wraps(load)
+    def load_state_dict(state_dict: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(state_dict, Mapping) and _has_prefix(module, list(state_dict), ""):
+            versions = getattr(state_dict, "_metadata", {})
+            state_dict = OrderedDict((x.removeprefix(_PREFIX), y) for x, y in state_dict.items())
+            state_dict._metadata = {  # type: ignore[attr-defined]
+                f"{path}.".removeprefix(_PREFIX).removesuffix("."): version
+                for path, version in versions.items()
+                if f"{path}.".startswith(_PREFIX)
+            }
+        return load(state_dict, *args, **kwargs)
+
+    return load_state_dict
+
+
+def _loader_of_child(module: nn.Module, load: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns the same for the method by which a parent loads its own copy of the child's items."""
+
+    def load_child(state_dict: dict[str, Any], path: str, *args: Any, **kwargs: Any) -> Any:
+        keys = [each for each in state_dict if each.startswith(path)]
+        if _has_prefix(module, keys, path):
+            state_dict |= {path + x.removeprefix(path + _PREFIX): state_dict.pop(x) for x in keys}
+        return load(state_dict, path, *args, **kwargs)
+
+    return load_child
+
+
+_LOADERS = {"load_state_dict": _loader_of_root, "_load_from_state_dict": _loader_of_child}

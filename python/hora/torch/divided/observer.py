@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from hora.torch.divided.arguments import Arguments
 from hora.torch.divided.division import Division
+from hora.torch.divided.history import History
 from hora.torch.divided.options import Options, Signature
 
 PieceArguments = tuple[list[Any], dict[str, Any]]  # the positional and the keyword arguments
@@ -26,6 +27,10 @@ class Definition(Protocol):
     @property
     def signature(self) -> Signature:
         """The names of its parameters."""
+
+    @property
+    def history(self) -> History:
+        """What it has learned from its earlier calls."""
 
 
 class Observer(Protocol):

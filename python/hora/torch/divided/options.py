@@ -22,6 +22,13 @@ KEYWORD = -1  # the position of a keyword argument that is not a positional para
 _LIST_OF_MASKS = ". A list of these needs a list as mask"
 
 
+class _Unstated(int):
+    """The type of a default that differs from the same number as a stated value."""
+
+
+UNSTATED_DIMS = _Unstated(0)  # the default of in_dims
+
+
 class MaskOptions(NamedTuple):
     """The options of one mask."""
 
@@ -54,7 +61,8 @@ class Options(NamedTuple):
 
     def keywords(self) -> dict[str, Any]:
         """Returns the keyword arguments that give these options."""
-        return {name: value for name, value in self._asdict().items() if name != "warned"}
+        items = self._asdict().items()
+        return {name: x for name, x in items if name != "warned" and x is not UNSTATED_DIMS}
 
     def masks(self) -> list[MaskOptions]:
         """Returns the options of each mask."""

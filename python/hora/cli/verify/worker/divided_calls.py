@@ -21,6 +21,7 @@ from hora.torch.divided.division import Division
 from hora.torch.divided.observer import Definition, PieceArguments
 from hora.torch.divided.options import Options
 from hora.torch.divided.scope import enclosing_span
+from hora.torch.divided.tracing import is_recorded
 
 
 def install(session: Session) -> None:
@@ -47,7 +48,7 @@ class _Calls:
             if session.trial is not None or session.task.size == 1:
                 return function(*args, **kwargs)
             is_divided = runtime.is_initialized() and enclosing_span() is None
-            if not is_divided or session.has_ended:
+            if not is_divided or session.has_ended or is_recorded(shared.history):
                 return divided(*args, **kwargs)
             if name not in self._created:
                 self._created[name] = created_generators()
