@@ -101,7 +101,9 @@ class Padding(NamedTuple):
                 "padded_results names it, but it has other shapes even with its padding. If it "
                 f"does not have one value per position, do not name it. Otherwise {inside}"
             )
-        names = f"[{path[-1].key!r}]" if path else "True"
+        # The name of a tuple, such as hidden_states, covers its items. An index may occur anywhere.
+        keys = [each.key for each in path if isinstance(each.key, str)]
+        names = f"[{keys[-1] if keys else path[0].key!r}]" if path else "True"
         if self.masks[0].options.option == "mask":
             remedy = f"pass padded_results={names}"
         else:

@@ -53,7 +53,7 @@ def error_of(reports: Sequence[Report], own: Exception | None) -> Exception | No
                 f"data_parallel: rank 0 has reached {reports[0].place}, but rank {rank} has "
                 f"reached {other.place}. All ranks must make the same calls of batch_mean, "
                 "batch_sum and SyncBatchNorm, whatever their rows. For a part without terms, pass "
-                "the count 0",
+                "the count 0 to batch_mean, and the value 0 to batch_sum",
                 ranks=(0, rank),
             )
     return None

@@ -17,7 +17,9 @@ Compute it inside a divided function, and combine it with hvd.batch_mean or hvd.
     def compute_loss(batch):
         return hvd.batch_mean(model(**batch).loss, count)
     count is the number of terms in the mean: len(batch["labels"]) for a classifier, and \
-(batch["labels"][:, 1:] != -100).sum() for a causal model of Transformers"""
+(batch["labels"][:, 1:] != -100).sum() for a causal model of Transformers
+    Add a term of only the weights, such as a penalty, to the result of batch_sum instead of its \
+argument"""
 
 _OPERATORS = "add sub mul matmul truediv floordiv mod pow and or xor"
 _METHODS = """
