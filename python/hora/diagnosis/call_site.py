@@ -29,7 +29,10 @@ _OPTIMIZER_READ = re.compile(
 _PASS_MATCHING = re.compile(r"/hora/torch/optimizer/backward/rounds\.py")
 _WRAPPED_LOADER = re.compile(r"/hora/torch/loader/(?:batch_stream|draw_check)\.py")
 _PARALLEL_LOADER = re.compile(r"/hora/torch/parallel_loading/exchange\.py")
-_DIVIDED_CALL = re.compile(r"/hora/torch/divided/call\.py")
+_DIVIDED_CALL = re.compile(
+    r'/hora/torch/divided/(?:call\.py|leaf_gradients\.py|backward\.py", line \d+ in _grad$)',
+    re.MULTILINE,
+)
 _ADMISSION = re.compile(r'/hora/elastic/retry_loop\.py", line \d+ in _admit_new_ranks')
 # The calls that users know by name. The patterns match "file:function".
 _KNOWN_CALLS = {

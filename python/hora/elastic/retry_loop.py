@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar, cas
 
 from hora import _core, runtime
 from hora._internal.script_warnings import warn
+from hora.core.interruptions import is_from_other_rank
 from hora.core.ops import count_collectives, initial_sequence_counters, save_sequence_counters
 from hora.diagnosis.elastic_stalls import elastic_stalls
 from hora.elastic.arrival import Setup
@@ -321,10 +322,12 @@ def _warn_of_new_rank(first_rank: int) -> None:
 
 @contextmanager
 def _unwrapping_rank_loss() -> Iterator[None]:
-    """Raises hora's error for a lost rank in place of a framework's error that quotes it."""
+    """Raises hora's error for a lost rank in place of an error that quotes or repeats it."""
     try:
         yield
     except Exception as error:
+        if is_from_other_rank(error) and detect.is_elastic():  # that rank is about to exit
+            raise PeerFailedError(f"another rank has raised {error!r}") from error
         cause = find_rank_loss(error) or unwrap_error(error)
         if cause is not error and isinstance(cause, HoraError) and not _is_fatal(cause):
             raise cause from error

@@ -38,6 +38,7 @@ Handler = Callable[[Engine, EngineCall], Any]
 class Layer(IntEnum):
     """The users of the patch, from the innermost to the outermost."""
 
+    DIVIDED_ERRORS = auto()  # the ranks must learn of an error before the optimizer waits for them
     OPTIMIZER = auto()
     LOADER = auto()
     DIVIDED = auto()

@@ -10,11 +10,12 @@ import torch
 from torch.autograd import forward_ad
 
 from hora import _core, runtime
+from hora.core.interruptions import is_interruption
 from hora.errors import HoraError, MismatchError, UsageError
 from hora.process_sets import global_process_set
 from hora.torch.divided import reports
 from hora.torch.divided.arguments import Arguments
-from hora.torch.divided.backward import watch_backward_passes
+from hora.torch.divided.backward import follow_interruption, watch_backward_passes
 from hora.torch.divided.call_counts import call_counts
 from hora.torch.divided.crossings import Exit, Owner
 from hora.torch.divided.division import Division, divide_by_count, divide_by_length
@@ -39,13 +40,12 @@ from hora.torch.divided.unjoined import PendingTotal
 from hora.torch.divided.whole_lists import Guard, explain_type_error, release_all
 from hora.torch.parts.containers import Path
 from hora.torch.parts.error_transfer import add_note, describe_error
-from hora.torch.parts.part import Part
+from hora.torch.parts.part import NO_PART, Part
 from hora.torch.parts.results import BatchResults, Select
 from hora.torch.parts.sums import combine_pieces, reduce
 from hora.torch_patches.dynamo import never_compile
 
 _END = "the end of the function"
-_NO_PART = Part((), (), 0, 0, is_equal=True, positions=())
 
 
 class Function(NamedTuple):
@@ -119,7 +119,7 @@ class Call:
 
     @property
     def _part(self) -> Part:
-        return _NO_PART if self._entered is None else self._entered.division.part
+        return NO_PART if self._entered is None else self._entered.division.part
 
     # --- the stages ------------------------------------------------------------------------------
 
@@ -206,6 +206,9 @@ class Call:
             if self._speeds is not None:
                 self._speeds.record(exchanged.usage.seconds, exchanged.usage.load)
             return outputs.joined(join.results(exchanged))
+        except MismatchError as error:
+            self._follow_interruption(error)
+            raise
         finally:
             self._release()
 
@@ -213,17 +216,21 @@ class Call:
     def fail(self, error: BaseException) -> None:
         """Makes all ranks raise. Returns if this rank raises ``error``. Collective."""
         self._inside.close()
-        is_engine_failure = isinstance(error, HoraError) and not isinstance(
-            error, (UsageError, MismatchError)
-        )
         try:
-            if self._has_reported or is_engine_failure or not isinstance(error, Exception):
+            if is_interruption(error):
+                raise error
+            if self._has_reported or reports.is_engine_failure(error):
+                return
+            if not isinstance(error, Exception):
                 return
             if not isinstance(error, HoraError) and self._entered and self._part.total:
                 note = reports.describe_part(self._entered.arguments, self._part, self._rank)
                 add_note(error, note)
             self.next_collective("an error").interrupt()
             agreed = reports.error_of(self._exchange_reports("an error", None, error), error)
+        except MismatchError as interruption:
+            self._follow_interruption(interruption)
+            raise
         finally:
             self._release()
         if agreed is not None and agreed is not error:
@@ -346,6 +353,11 @@ class Call:
         self._equal.add("the division", remedy, text_digest(repr(division.sizes)))
 
     # --- the end ---------------------------------------------------------------------------------
+
+    def _follow_interruption(self, error: MismatchError) -> None:
+        """Raises if another rank's backward pass has failed. A running pass handles that itself."""
+        if is_interruption(error) and self.graph_task < 0:
+            raise follow_interruption(error)
 
     def _restore_generators(self) -> None:
         assert self._generators is not None

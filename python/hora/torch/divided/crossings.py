@@ -10,6 +10,7 @@ node therefore has an empty output, its *token*, which the later nodes take as a
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
@@ -18,6 +19,7 @@ import torch
 from hora.core.ops import SequenceCounter
 from hora.process_sets import global_process_set
 from hora.torch.divided.division import Division
+from hora.torch.divided.inner_gradients import WatchedResult
 from hora.torch.divided.scope import PassScope, running_passes
 from hora.torch.parts.averages import Averages, Gradients, Like
 from hora.torch.parts.results import BatchResults, Select
@@ -31,6 +33,12 @@ class Captured(NamedTuple):
 
     leaves: Sequence[torch.Tensor] = ()  # on this rank
     has_others: bool = False  # any rank has read another value than a parameter
+    has_checkpoint: bool = False  # on any rank, a reentrant checkpoint hides further leaves
+    has_unreduced: bool = False  # any rank may have read a leaf that no optimizer reduces
+    # If has_unreduced is set: the leaves and the DDP models to which the function refers, in the
+    # same order on all ranks.
+    readable: Sequence[torch.Tensor] = ()
+    ddp_models: Sequence[Any] = ()
 
 
 class Owner:
@@ -40,6 +48,8 @@ class Owner:
         self.name = name
         self.number = numbers.next()
         self.captured = Captured()
+        self.results: list[WatchedResult] = []  # if one may depend on another
+        self.passes = 0  # the backward passes that have entered here first
         self._count = 0
 
     def next_index(self) -> int:
@@ -52,7 +62,9 @@ class Pass(PassScope):
     """What the crossings of one backward pass share.
 
     Attributes:
-        owners: Those whose crossings have run.
+        owners: Those whose crossings the pass has reached.
+        hidden: The leaves that the passes of reentrant checkpoints inside the calls have reached.
+        reducers: The ``id`` of the reducer of each optimizer that the pass has reached.
         derivatives: With ``create_graph=True``, the owner of the crossings that the pass creates.
         tokens: With ``create_graph=True``, those of the crossings that have run or been created.
     """
@@ -60,6 +72,8 @@ class Pass(PassScope):
     def __init__(self) -> None:
         super().__init__()
         self.owners: set[Owner] = set()
+        self.hidden: list[weakref.ref[torch.Tensor]] = []
+        self.reducers: set[int] = set()
         self.derivatives: Owner | None = None
         self.tokens: list[torch.Tensor] = []
 

@@ -104,9 +104,9 @@ def data_parallel(
     """Returns a module or function whose call divides the rows of its arguments among the ranks.
 
     Every rank passes the whole batch, and gets what the undivided call would return. ``backward()``
-    and ``torch.autograd.grad`` give the gradients of one process, if ``wrap_optimizer`` has wrapped
-    each optimizer. The function must treat its rows independently, take them as arguments, and
-    return all that the script uses. It combines rows with ``batch_mean`` and ``batch_sum``.
+    and ``torch.autograd.grad`` give the gradients of one process, and are collective too. The
+    function must treat its rows independently, take them as arguments, and return all that the
+    script uses. It combines rows with ``batch_mean`` and ``batch_sum``.
 
     The call is collective. Inside it, each rank draws its own random numbers from PyTorch, NumPy
     and ``random``: from the global generators, and from those among the arguments, unless

@@ -13,15 +13,17 @@ import torch
 
 from hora.errors import MismatchError
 from hora.torch.divided import embeddings, reports
-from hora.torch.divided.crossings import Captured, Exit, Owner
+from hora.torch.divided.captures import Captures, Facts
+from hora.torch.divided.crossings import Exit, Owner
 from hora.torch.divided.equal_values import EqualValues
-from hora.torch.divided.fingerprints import text_digest
+from hora.torch.divided.inner_gradients import WatchedResult
 from hora.torch.divided.model_state import ModelState
 from hora.torch.divided.outputs import Outputs
 from hora.torch.divided.reach import Reach
 from hora.torch.divided.results import Context, Received
 from hora.torch.divided.ties import Ties, lacks_parameter, parameter_token
-from hora.torch.parts.containers import path_text
+from hora.torch.operations.autograd import needs_grad
+from hora.torch.parts.containers import flatten, path_text
 from hora.torch.parts.results import Select
 from hora.torch.parts.rows import GatheredRows, gather_rows
 
@@ -48,7 +50,7 @@ class _Header(NamedTuple):
     """
 
     usage: Sequence[Any]  # see Usage
-    captured: Sequence[Any]  # the parameters of Join._adopt_captured
+    captured: Sequence[Any]  # see Facts
     fingerprints: Sequence[Any]  # see EqualValues
     digests: Sequence[Any]  # of the shape of each result
     masks: Sequence[Any]  # see Ties
@@ -67,6 +69,15 @@ class Exchanged(NamedTuple):
     rows: list[GatheredRows | None]  # of each result
     digests: Sequence[Column]  # of each result
     masks: list[set[int]]  # see Ties.decode
+    losses_differ: bool  # the ranks may pass different gradients to the results
+
+
+class _Link(NamedTuple):
+    """Describes the ``Exit`` of one result."""
+
+    factor: float
+    tokens: Sequence[torch.Tensor]
+    averages: bool
 
 
 class Join:
@@ -97,8 +108,7 @@ class Join:
         has_lists = any(each.objects is not None and each.sources for each in outputs.results)
         if len(self._division.pieces) > 1 and not has_lists:
             embeddings.share_dense_gradients(reach.nodes_of_type(embeddings.NODE_TYPE))
-        earlier = sorted((each.owner.number, each.index) for each in reach.earlier)
-        self._captured = [reach.has_others, text_digest(repr(earlier))]
+        self._captures = Captures(reach, state.references)
         self._state = state
         self._sample = state.sample(reach.leaves)
 
@@ -106,7 +116,7 @@ class Join:
         """Exchanges the results, and runs the checks. Collective."""
         results, equal = self._outputs.results, self._equal
         digests = [each.digest for each in results]
-        own = _Header(usage, self._captured, equal.on_host, digests, self._masks)
+        own = _Header(usage, self._captures.own, equal.on_host, digests, self._masks)
         header = array("d", chain.from_iterable(own))
         tensors = [each.rows for each in results if each.rows is not None]
         # With the dtype of the results, nothing needs a conversion to bytes.
@@ -137,10 +147,13 @@ class Join:
             self._sample.check(*rows)
         except MismatchError as error:
             self._explain(error, has_cause=True)
-        self._adopt_captured(*headers.captured)
+        facts = Facts(*headers.captured)
+        self._owner.captured = self._captures.agree(facts)
         self._state.finish(self._batch.part.size)
         masks = self._ties.decode(headers.masks)
-        return Exchanged(Usage(*headers.usage), gathered, headers.digests, masks)
+        return Exchanged(
+            Usage(*headers.usage), gathered, headers.digests, masks, any(facts.has_loader)
+        )
 
     def results(self, exchanged: Exchanged) -> list[Any]:
         """Returns the joined results. Collective if a result is a constant on some ranks."""
@@ -148,16 +161,22 @@ class Join:
         ranks, contributors = len(sizes), len(sizes) - sizes.count(0)
         are_equal = [each.is_whole and contributors == ranks for each in self._outputs.results]
         joined = []
-        for index, tokens in enumerate(self._ties.resolve(masks, are_equal)):
+        resolved = self._ties.resolve(masks, are_equal)
+        has_several = len(resolved) - resolved.count(None) > 1
+        for index, tokens in enumerate(resolved):
             result, attach = self._outputs.results[index], None
             if tokens is not None:
                 if lacks_parameter(masks[index]):
                     name = f"{self._batch.operation}.parameter"
                     tokens.extend(parameter_token(name, result.sources))
                 factor = ranks / (contributors if result.is_whole else 1) if contributors else 0
-                attach = partial(self._attach, factor if self._batch.part.size else 0, tokens)
+                factor = factor if self._batch.part.size else 0
+                link = _Link(factor, tokens, exchanged.losses_differ)
+                attach = partial(self._attach, link)
             received = Received(exchanged.rows[index], exchanged.digests[index], attach)
             joined.append(result.joined(received))
+            if attach is not None and (has_several or result.objects is not None):
+                self._watch(index, joined[-1])
         return joined
 
     def _encode_masks(self) -> list[float]:
@@ -166,26 +185,25 @@ class Join:
 
     def _attach(
         self,
-        factor: float,
-        tokens: Sequence[torch.Tensor],
+        link: _Link,
         values: Sequence[torch.Tensor],
         sources: Sequence[torch.Tensor],
         select: Select,
     ) -> list[torch.Tensor]:
-        return Exit(self._owner, select, factor).attach(values, sources, tokens)[0]
+        crossing = Exit(self._owner, select, link.factor)
+        crossing.averages = link.averages
+        return crossing.attach(values, sources, link.tokens)[0]
 
-    def _adopt_captured(self, has_others: Column, earlier: Column) -> None:
-        """Checks the values that the function has read without getting them as arguments."""
-        if len(set(earlier)) > 1:
-            raise MismatchError(
-                "data_parallel: the function uses the result of an earlier divided call on some "
-                "ranks only, and has not got it as an argument. Pass it as an argument, with the "
-                "item None in in_dims if every part needs all of its rows"
-            )
-        for crossing in self._reach.earlier:
-            if isinstance(crossing, Exit):
-                crossing.averages = True
-        self._owner.captured = Captured(self._reach.leaves, any(has_others))
+    def _watch(self, index: int, joined: Any) -> None:
+        """Lets a backward pass check the requests for the gradient of a result."""
+        outputs = self._outputs
+        found = [joined] if isinstance(joined, torch.Tensor) else [x for _, x in flatten(joined)]
+        with torch._C.DisableTorchFunctionSubclass():
+            tensors = [x for x in found if isinstance(x, torch.Tensor) and x.requires_grad]
+            returned = [x for x in outputs.columns[index] if isinstance(x, torch.Tensor)]
+            sources = list(filter(needs_grad, returned)) or outputs.results[index].sources
+            name = path_text("result", outputs.paths[index])
+            self._owner.results.append(WatchedResult(name, tensors, sources))
 
     def _explain(self, error: MismatchError, *, has_cause: bool = False) -> NoReturn:
         """Raises the error of another rank, or one that names a missing value. Collective."""

@@ -106,9 +106,8 @@ class ModelState:
         self._name = name
         self._number = number
         given = ((each.name, each.value) for each in arguments if each.dim is None)
-        references = References(function, given)
+        self.references = references = References(function, given)
         self.models = list(references.modules.values())
-        self._tensor_names = references.tensor_names
         self._is_module = isinstance(function, nn.Module)
         self._has_models = bool(references.modules)
         self._inventory = _history.inventory_of(references.modules)
@@ -175,7 +174,7 @@ class ModelState:
 
     def _add_leaves(self, sample: StateSample, leaves: list[torch.Tensor]) -> None:
         """Adds some of the leaves that belong to none of the call's models."""
-        names = self._tensor_names
+        names = {id(tensor): name for name, tensor in self.references.tensors.items()}
         named = [each for each in leaves if id(each) in names]
         for leaf in named[every_nth(len(named), TENSORS_PER_CALL, self._number)]:
             subject = f"the tensor '{names[id(leaf)]}'"

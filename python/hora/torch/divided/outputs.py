@@ -36,6 +36,7 @@ class Outputs:
 
     Attributes:
         paths: Those of the leaves.
+        columns: The values of each leaf in the pieces.
         results: The handler of each leaf.
     """
 
@@ -49,13 +50,13 @@ class Outputs:
             pieces = [leaves_of(each, "out_dims", out_dims) for each in outputs]
         self._template = outputs[0]
         self.paths = [path for path, _ in pieces[0]]
-        self._columns = [combine([x[i][1] for x in pieces]) for i in range(len(self.paths))]
+        self.columns = [combine([x[i][1] for x in pieces]) for i in range(len(self.paths))]
         self._attempts = 0
         self.results: list[Result] = []
 
     def classify(self, context: Context) -> None:
         """Chooses the handlers."""
-        pairs = zip(self.paths, self._columns, strict=True)
+        pairs = zip(self.paths, self.columns, strict=True)
         self.results = [result_of(context, path, values) for path, values in pairs]
 
     def joined(self, values: Sequence[Any]) -> Any:
@@ -74,7 +75,7 @@ class Outputs:
         self._attempts += 1
         if self._attempts > 2:
             return False
-        leaves = dict(zip(self.paths, zip(self._columns, self.results, strict=True), strict=True))
+        leaves = dict(zip(self.paths, zip(self.columns, self.results, strict=True), strict=True))
         changed: list[Path] = []
         for path in own:
             name = _name(path)
@@ -93,7 +94,7 @@ class Outputs:
                 leaves[path] = [None], NotJoined(_message(name, found))
         if changed:
             self.paths = sorted(leaves, key=_name)
-            self._columns = [leaves[each][0] for each in self.paths]
+            self.columns = [leaves[each][0] for each in self.paths]
             self.results = [leaves[each][1] for each in self.paths]
         return bool(changed)
 
@@ -103,7 +104,7 @@ class Outputs:
         leaf: Path | None = None  # the latest one, which may be a container that is not joined
         for path, text in _outline(self._template):
             if (index := indices.get(path)) is not None:
-                leaf, values, result = path, self._columns[index], self.results[index]
+                leaf, values, result = path, self.columns[index], self.results[index]
                 message = result.message if isinstance(result, NotJoined) else ""
                 has_shapes = all(isinstance(x, ARRAYS) and not _is_nested(x) for x in values)
                 shapes = [tuple(each.shape) for each in values] if has_shapes else []

@@ -21,6 +21,11 @@ def bit_of(crossing: Crossing) -> int:
     return PARAMETER << crossing.index
 
 
+def is_checkpoint(node: Any) -> bool:
+    """Returns whether the node is a reentrant checkpoint, which runs a backward pass of its own."""
+    return type(node).__name__ == "CheckpointFunctionBackward"
+
+
 class Reach:
     """The graph of one call, up to its arguments and the results of earlier calls.
 
@@ -29,12 +34,14 @@ class Reach:
         earlier: The crossings of earlier calls that the gradients reach.
         has_others: The call has read a value with a gradient that is neither an argument nor a
             parameter.
+        has_checkpoint: A reentrant checkpoint hides a part of the graph until the backward pass.
     """
 
     def __init__(self, owner: Owner, first_node: int) -> None:
         self.leaves: list[torch.Tensor] = []
         self.earlier: list[Crossing] = []
         self.has_others = False
+        self.has_checkpoint = False
         self._owner = owner
         self._first_node = first_node
         self._masks: dict[Any, int] = {None: 0}
@@ -80,6 +87,7 @@ class Reach:
             return ()
         if (crossing := getattr(node, "crossing", None)) is None:
             self.has_others = self.has_others or node._sequence_nr() < self._first_node
+            self.has_checkpoint = self.has_checkpoint or is_checkpoint(node)
             return edges
         if crossing.owner is not self._owner:
             self.earlier.append(crossing)

@@ -40,13 +40,13 @@ class References:
 
     Attributes:
         modules: The modules, by the expression that leads to them.
-        tensor_names: The expression for each leaf tensor that needs a gradient, by its ``id``.
+        tensors: The leaf tensors that need a gradient, by the expression that leads to them.
     """
 
     def __init__(self, function: Any, arguments: Iterable[tuple[str, Any]]) -> None:
         """Searches from the function, and from its named arguments that have no rows."""
         self.modules: dict[str, nn.Module] = {}
-        self.tensor_names: dict[int, str] = {}
+        self.tensors: dict[str, torch.Tensor] = {}
         self._names: set[str] = set()
         self._seen: set[tuple[int, int]] = set()
         self._file: str | None = None  # that of the first function with code
@@ -66,7 +66,7 @@ class References:
                 self.modules[self._unique(name or type(module).__name__)] = module
         elif issubclass(kind, torch.Tensor):
             if _is_trainable(value) and self._is_new(value):
-                self.tensor_names[id(value)] = self._unique(name)
+                self.tensors[self._unique(name)] = value
         elif depth and self._is_new(value, names):
             for each in self._parts(name, value, names):
                 self._visit(*each, depth - 1)

@@ -6,16 +6,24 @@ ranks exchange reports, from which each derives the same error.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hora._internal.message_text import ranks_text
-from hora.errors import MismatchError
+from hora.core.interruptions import mark_as_from_other_rank
+from hora.errors import HoraError, MismatchError, UsageError
 from hora.torch.divided.arguments import Arguments
 from hora.torch.divided.equal_values import ARGUMENT_REMEDY
 from hora.torch.objects import allgather_object
 from hora.torch.parts.error_transfer import add_note, describe_error, restore_error
 from hora.torch.parts.part import Part
+
+GRADIENT_PLACE = "torch.autograd.grad"
+GRADIENT_REMEDY = (
+    "The gradient of a parameter covers the rows of all ranks, so all ranks must compute it, also "
+    "inside no_sync(). For a gradient on some ranks only, run the forward pass with model.module"
+)
+ErrorDescription = tuple[list[tuple[str, str]], str, bytes | None]  # see describe_error
 
 
 class Report(NamedTuple):
@@ -24,7 +32,12 @@ class Report(NamedTuple):
     arguments: dict[str, str] | None  # their descriptions, if the rank has got that far
     place: str  # the collective that the rank has reached
     description: Any  # of its values in that collective
-    error: tuple[list[tuple[str, str]], str, bytes | None] | None = None  # see describe_error
+    error: ErrorDescription | None = None
+
+
+def is_engine_failure(error: BaseException) -> bool:
+    """Returns whether the ranks cannot communicate after this error."""
+    return isinstance(error, HoraError) and not isinstance(error, (UsageError, MismatchError))
 
 
 def exchange_reports(name: str, own: Report) -> list[Report]:
@@ -41,12 +54,17 @@ def error_of(reports: Sequence[Report], own: Exception | None) -> Exception | No
         return MismatchError(message, ranks=ranks)
     failures = {rank: each.error for rank, each in enumerate(reports) if each.error is not None}
     if failures:
-        classes, message, pickled = next(iter(failures.values()))
-        is_alike = own is not None and describe_error(own)[0] == classes
-        error = own if own is not None and is_alike else restore_error(classes, message, pickled)
+        error = shared_error(failures, own)
         if len(failures) < len(reports):
             add_note(error, f"hora: the divided call has raised on {ranks_text(failures)}")
         return error
+    if any(each.place == GRADIENT_PLACE for each in reports):
+        ranks = [rank for rank, each in enumerate(reports) if each.place == GRADIENT_PLACE]
+        return MismatchError(
+            f"data_parallel: {ranks_text(ranks)} called torch.autograd.grad through a divided "
+            f"call, while the other ranks made their next call. {GRADIENT_REMEDY}",
+            ranks=ranks,
+        )
     for rank, other in enumerate(reports):
         if other.place != reports[0].place:
             return MismatchError(
@@ -57,6 +75,17 @@ def error_of(reports: Sequence[Report], own: Exception | None) -> Exception | No
                 ranks=(0, rank),
             )
     return None
+
+
+def shared_error(failures: Mapping[int, ErrorDescription], own: Exception | None) -> Exception:
+    """Returns an error of the class that the first failed rank has raised, which may be ``own``."""
+    classes, message, pickled = next(iter(failures.values()))
+    if own is not None and describe_error(own)[0] == classes:
+        return own
+    error = restore_error(classes, message, pickled)
+    if own is None and not isinstance(error, HoraError):  # a wrong use would recur
+        mark_as_from_other_rank(error)
+    return error
 
 
 def first_difference(

@@ -20,8 +20,9 @@ NO_REPORT = 0.0, 0.0
 class Speeds:
     """The shares of all divided functions of one group of ranks. Not thread-safe.
 
-    A lap lasts from the first call after an optimizer's step to the next such call. The shares
-    change only between laps, so a checkpoint recomputes a call with its original division.
+    A lap lasts from the first call after an optimizer's step to the next such call. Without a
+    wrapped optimizer, the average of the gradients counts as the step. The shares change only
+    between laps, so a checkpoint recomputes a call with its original division.
     """
 
     def __init__(self) -> None:
@@ -63,9 +64,15 @@ def current_speeds() -> Speeds:
     return _speeds[0]
 
 
-def _on_training(reducer: GradientReducer, is_step: bool) -> None:
-    if is_step and _speeds and reducer.set_id == 0:  # all ranks take such a step
+def end_lap() -> None:
+    """Makes the next call start a lap. All ranks must call it at the same point."""
+    if _speeds:
         _speeds[0].has_stepped = True
+
+
+def _on_training(reducer: GradientReducer, is_step: bool) -> None:
+    if is_step and reducer.set_id == 0:  # all ranks take such a step
+        end_lap()
 
 
 activity.observers.append(_on_training)

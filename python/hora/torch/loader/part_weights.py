@@ -79,6 +79,7 @@ class PartWeights:
                 references = weakref.ref(optimizer), weakref.ref(current)
                 source = _Source(*references, current.prefetch_check, current.division, has_passes)
                 _sources[optimizer._reducer] = source
+                optimizer._reducer._tracked.has_loader = True
             elif source is not None:
                 _sources[optimizer._reducer] = source._replace(division=0, had_passes=has_passes)
             optimizer._set_share(share, rescaled)
@@ -136,7 +137,7 @@ def _has_weights(parameters: TrackedParameters, division: int) -> bool:
     for reducer, source in _sources.items():
         if reducer._tracked is parameters and (optimizer := source.optimizer()) is not None:
             return optimizer._script_weight is None and source.division == division
-    return not (division or parameters._is_weighted)
+    return not division and parameters.weight is None
 
 
 def _has_unreported_passes(optimizer: DistributedOptimizer) -> bool:

@@ -25,6 +25,9 @@ class Part(NamedTuple):
         return 0 if self.is_equal else self.total
 
 
+NO_PART = Part((), (), 0, 0, is_equal=True, positions=())
+
+
 def equal_sizes(total: int, ranks: int) -> list[int]:
     """Returns the size of each rank's part. The first ranks get the remainder."""
     size, remainder = divmod(total, ranks)

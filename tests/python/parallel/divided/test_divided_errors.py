@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import traceback
 import types
@@ -232,73 +231,6 @@ def test_total_in_a_checkpoint_inside_the_call(hvd, is_reentrant):
     with pytest.raises(hvd.UsageError, match="Call batch_mean outside the checkpointed function"):
         loss.backward()
     hvd.data_parallel(torch.sin)(call(inputs)).sum().backward()  # outside a call, it is exact
-
-
-def test_optimizer_that_is_not_wrapped(hvd):
-    first, second, head = (nn.Linear(2, 2) for _ in range(3))
-    inputs = torch.ones(4, 2, requires_grad=True)
-    optimizer = wrapped(hvd, first)
-    head(hvd.data_parallel(lambda x: second(first(x)))(inputs)).sum().backward()
-    optimizer.step()
-    torch.optim.SGD([inputs, *head.parameters()]).step()  # these have the whole gradient
-    with pytest.raises(hvd.UsageError, match=r"this SGD is not wrapped.*wrap_optimizer"):
-        torch.optim.SGD(second.parameters()).step()
-
-
-def test_optimizer_that_averages_over_some_ranks_only(hvd):
-    sets = [hvd.add_process_set([rank]) for rank in range(hvd.size())]
-    model = nn.Linear(2, 2)
-    plain = torch.optim.SGD(model.parameters())
-    optimizer = hvd.wrap_optimizer(plain, model, process_set=sets[hvd.rank()])
-    hvd.data_parallel(model)(torch.ones(4, 2)).sum().backward()
-    with pytest.raises(hvd.UsageError, match="not wrapped for all ranks"):
-        optimizer.step()
-    for each in sets:
-        hvd.remove_process_set(each)
-
-
-def test_captured_tensor_that_the_script_updates_itself(hvd):
-    shift = torch.zeros(2, requires_grad=True)
-    call, inputs = hvd.data_parallel(lambda x: x * shift), torch.randn(4, 2)
-    call(inputs).sum().backward()
-    shift.data -= shift.grad
-    with pytest.raises(hvd.MismatchError, match="the tensor 'shift' has other values"):
-        call(inputs)
-
-
-@pytest.mark.parametrize("has_optimizer", [False, True])
-def test_model_that_the_script_updates_itself_needs_a_wrapped_optimizer(hvd, has_optimizer):
-    def train(model):
-        for rows in batches:
-            model.zero_grad()
-            model(rows).square().mean().backward()
-            for each in model.parameters():
-                each.data -= 0.1 * each.grad
-
-    model, batches = nn.Linear(2, 2), torch.randn(3, 7, 2)
-    reference = copy.deepcopy(model)
-    if not has_optimizer:
-        with pytest.raises(hvd.MismatchError, match="the parameter 'weight' has other values"):
-            train(hvd.data_parallel(model))
-        return
-    _optimizer = wrapped(hvd, model)
-    train(hvd.data_parallel(model))
-    train(reference)
-    torch.testing.assert_close(model.state_dict(), reference.state_dict())
-
-
-def test_model_that_the_script_updates_itself_beside_a_wrapped_optimizer(hvd):
-    first, experts = nn.Linear(2, 2), [nn.Linear(2, 2) for _ in range(hvd.size())]
-    optimizer, inputs = wrapped(hvd, first), torch.randn(8, 2)
-    routed = hvd.data_parallel(lambda x: experts[hvd.rank()](first(x)))
-    for _ in range(2):  # the ranks may use different parameters that nothing updates
-        routed(inputs).sum().backward()
-        optimizer.step()
-    call = hvd.data_parallel(experts[0])
-    call(inputs).sum().backward()
-    experts[0].weight.data -= experts[0].weight.grad
-    with pytest.raises(hvd.MismatchError, match="the parameter 'weight' has other values"):
-        call(inputs)
 
 
 def test_captured_result_of_an_earlier_call_on_one_rank_only(hvd):

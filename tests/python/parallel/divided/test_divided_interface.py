@@ -189,33 +189,28 @@ def test_call_that_draws_nothing_leaves_the_generators_untouched(hvd):
 
 def test_call_has_one_collective_and_its_backward_pass_at_most_one(hvd, engine):
     model = nn.Linear(4, 4)
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model)
     call = hvd.data_parallel(lambda x, y: {"scores": model(x + y), "classes": x.argmax(1)})
     for needs_grad in False, True:
         before = len(engine.calls)
         inputs = torch.ones(5, 4, requires_grad=needs_grad)
         result = call(inputs, inputs * 2)
         assert len(engine.calls) == before + 1
-        result["scores"].sum().backward()
+        with optimizer.no_sync():
+            result["scores"].sum().backward()
         assert len(engine.calls) == before + 1 + needs_grad
 
 
 def test_backward_pass_of_a_returned_mean_does_not_communicate(hvd, engine):
     model = nn.Linear(4, 4)
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters()), model)
     loss = hvd.data_parallel(lambda x: 2 * hvd.batch_mean(model(x).mean(), len(x)))(
         torch.ones(4, 4)
     )
     before = len(engine.calls)
-    loss.backward()
-    assert len(engine.calls) == before
-
-
-@pytest.mark.ranks(2)
-def test_no_sync_sees_local_gradients(hvd):
-    model = hvd.data_parallel(nn.Linear(1, 1))
-    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0), model)
-    loss = model(torch.arange(float(hvd.size()))[:, None]).sum()
     with optimizer.no_sync():
-        assert torch.autograd.grad(loss, model.weight)[0] == hvd.size() * hvd.rank()
+        loss.backward()
+    assert len(engine.calls) == before
 
 
 @pytest.mark.ranks(2)

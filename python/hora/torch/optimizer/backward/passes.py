@@ -68,7 +68,7 @@ def _run_backward(engine: Engine, arguments: EngineCall) -> Any:
     try:
         result = engine(arguments)
     except Exception as error:
-        _end_after_error(candidates, call.reached, error)
+        _end_after_error(call.reached, error)
         for each in candidates:  # a new copy could exceed the memory
             each.empty.drop_copies()
         _record_empty_passes(candidates, call.reached, ())
@@ -292,32 +292,44 @@ def _end(reached: list[BackwardPasses]) -> None:
     rounds.reduce_after_pass([each for each in reached if each.after_pass()])
 
 
-def _wait_for_gpu_hooks(candidates: list[BackwardPasses]) -> None:
+def wait_for_gpu_hooks() -> None:
     """Waits for autograd's GPU threads: the engine raises a CPU node's error without doing so."""
+    candidates = _of_thread(threading.get_ident())
     for device in {p.device for each in candidates for p in each.reducer.parameters if p.is_cuda}:
         with suppress(RuntimeError):  # the device has failed
             leaf = torch.empty(0, device=device, requires_grad=True)
             torch.autograd.grad(leaf, leaf, leaf.detach())  # a thread runs one node at a time
 
 
-def _end_after_error(
-    candidates: list[BackwardPasses], reached: list[BackwardPasses], error: Exception
-) -> None:
-    """Reduces what a failed pass has computed, because the script may catch the exception."""
-    # The other ranks may be waiting inside the pass, for example in SyncBatchNorm.
+@contextmanager
+def reporting_late_error(error: Exception) -> Iterator[None]:
+    """Returns a context that prints the error of a pass if the other ranks keep it waiting."""
     text = "".join(traceback.format_exception(error))
     message = f"hora: backward() will raise this error once all ranks have ended the pass:\n{text}"
     timer = threading.Timer(_REPORT_AFTER_S, sys.stderr.write, [message])
     timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def abandon_pass() -> None:
+    """Ends this thread's failed pass without a reduction. All ranks must do so."""
+    for each in _of_thread(threading.get_ident()):
+        each.after_pass()
+
+
+def _end_after_error(reached: list[BackwardPasses], error: Exception) -> None:
+    """Reduces what a failed pass has computed, because the script may catch the exception."""
     if isinstance(error, torch.cuda.OutOfMemoryError):
         for each in list(_threads):
             each.reducer.shortage.has_failed_pass = True
-    try:
-        _wait_for_gpu_hooks(candidates)
+    # The other ranks may be waiting inside the pass, for example in SyncBatchNorm.
+    with reporting_late_error(error):
+        wait_for_gpu_hooks()
         with suppress(HoraError, torch.cuda.OutOfMemoryError):  # the script gets the first error
             _end(reached)
-    finally:
-        timer.cancel()
 
 
 def _record_empty_passes(

@@ -15,6 +15,7 @@ from zlib import crc32
 
 from hora import _core
 from hora._internal.message_text import ranks_text
+from hora.core.interruptions import is_interruption
 from hora.core.ops import GRADIENT_PRIORITY
 from hora.diagnosis.advice import BACKWARD_PASS_REMEDY
 from hora.errors import HoraError, MismatchError, UsageError
@@ -114,7 +115,9 @@ class _Rounds:
             raise _after_shortage(selected, failure) from None
         except HoraError as failure:
             self.had_late_rank = False
-            if not isinstance(failure, UsageError):  # the reductions in flight have failed too
+            # The reductions in flight have failed too. After an interruption, they may end only
+            # once all ranks have followed it.
+            if not (isinstance(failure, UsageError) or is_interruption(failure)):
                 for member in proposed:
                     member.reducer.discard()
             raise

@@ -330,7 +330,7 @@ class GradientReducer:
 
     @weight.setter
     def weight(self, weight: float | None) -> None:
-        self._tracked.set_weighted(weight is not None)
+        self._tracked.set_weight(weight)
         self._reductions.weight = weight
 
     def set_weight(self, weight: float | None) -> None:

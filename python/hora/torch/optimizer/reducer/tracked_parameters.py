@@ -82,7 +82,8 @@ class TrackedParameters:
         self.groups: list[GradientGroup] = []
         self.buckets: list[GradientGroup] = []
         self._may_all_be_direct = True
-        self._is_weighted = False
+        self.weight: float | None = None  # this rank's, in the averages
+        self.has_loader = False  # wrap_loader has set the weight, or would for unequal parts
         self.hooks: dict[int, RemovableHandle] = {}  # by parameter index
         self.without_view: list[ParameterState] = []
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
@@ -114,7 +115,7 @@ class TrackedParameters:
     @property
     def are_direct(self) -> bool:
         """Whether the sender may submit every gradient as it is, without Python."""
-        return self._may_all_be_direct and not self._is_weighted
+        return self._may_all_be_direct and self.weight is None
 
     @property
     def has_in_place_hook(self) -> bool:
@@ -198,10 +199,10 @@ class TrackedParameters:
             state.overlap = self._overlap.overlap_of(state)
             self.sender.set_route(state.index, self.key(state.name), state.is_direct, state.overlap)
 
-    def set_weighted(self, is_weighted: bool) -> None:
-        """Records whether the rank has a weight, by which the gradients must be multiplied."""
-        self._is_weighted = is_weighted
-        self.sender.set_weighted(is_weighted)
+    def set_weight(self, weight: float | None) -> None:
+        """Records the rank's weight, by which the gradients must be multiplied."""
+        self.weight = weight
+        self.sender.set_weighted(weight is not None)
 
     def disable_direct_path(self, states: Sequence[ParameterState]) -> None:
         """Routes these gradients through Python from now on."""

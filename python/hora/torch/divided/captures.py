@@ -1,0 +1,72 @@
+"""Agrees on the values that a function has read without getting them as arguments."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from hora.errors import MismatchError
+from hora.torch.divided.crossings import Captured, Exit
+from hora.torch.divided.fingerprints import text_digest
+from hora.torch.divided.leaf_gradients import without_optimizer
+from hora.torch.divided.rank_weights import has_wrapped_loader
+from hora.torch.divided.reach import Reach
+from hora.torch.divided.references import References
+
+
+class Facts(NamedTuple):
+    """A section of the header. Each field is one rank's number, or those of all ranks."""
+
+    earlier: Any  # the digest of the crossings of earlier calls
+    has_others: Any  # this field and the next two are those of Captured
+    has_checkpoint: Any
+    has_unreduced: Any
+    has_loader: Any  # see has_wrapped_loader
+
+
+class Captures:
+    """What one call has read on this rank.
+
+    Attributes:
+        own: The numbers that the rank sends.
+    """
+
+    def __init__(self, reach: Reach, references: References) -> None:
+        self._reach = reach
+        self._references = references
+        leaves = [*reach.leaves, *self._readable()] if reach.has_checkpoint else reach.leaves
+        self.own = Facts(
+            text_digest(repr(sorted((each.owner.number, each.index) for each in reach.earlier))),
+            reach.has_others,
+            reach.has_checkpoint,
+            bool(leaves and without_optimizer(leaves)),
+            has_wrapped_loader(),
+        )
+
+    def agree(self, gathered: Facts) -> Captured:
+        """Returns what the backward pass needs, given the numbers of all ranks."""
+        if len(set(gathered.earlier)) > 1:
+            raise MismatchError(
+                "data_parallel: the function uses the result of an earlier divided call on some "
+                "ranks only, and has not got it as an argument. Pass it as an argument, with the "
+                "item None in in_dims if every part needs all of its rows"
+            )
+        for crossing in self._reach.earlier:
+            if isinstance(crossing, Exit):
+                crossing.averages = True
+        has_others, has_checkpoint = any(gathered.has_others), any(gathered.has_checkpoint)
+        captured = Captured(self._reach.leaves, has_others, has_checkpoint)
+        if len(gathered.has_unreduced) == 1 or not any(gathered.has_unreduced):
+            return captured
+        modules = (x for each in self._references.modules.values() for x in each.modules())
+        ddp_models = [each for each in modules if isinstance(each, DistributedDataParallel)]
+        return captured._replace(
+            has_unreduced=True, readable=self._readable(), ddp_models=ddp_models
+        )
+
+    def _readable(self) -> list[torch.Tensor]:
+        references = self._references
+        parameters = (x for each in references.modules.values() for x in each.parameters())
+        return [each for each in (*parameters, *references.tensors.values()) if each.requires_grad]

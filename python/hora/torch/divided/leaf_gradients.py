@@ -1,0 +1,181 @@
+"""Averages the gradients of the leaves inside divided calls that no optimizer reduces.
+
+Those of DDP are already equal at the end of the pass, which ``match_leaves`` finds. FSDP has moved
+its gradients to the shards by then.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import nn
+
+from hora import runtime
+from hora.core.ops import ReduceOp, reset_count
+from hora.errors import UsageError
+from hora.torch.divided.crossings import Captured, Pass, as_shared
+from hora.torch.divided.leaf_matching import Match, match_leaves
+from hora.torch.divided.speeds import end_lap
+from hora.torch.operations.handle import wait_all
+from hora.torch.operations.submission import start_group_in_place
+from hora.torch.operations.tensors import PLAIN_TYPES
+from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.backward.passes import all_passes
+from hora.torch.optimizer.no_sync import is_in_no_sync
+from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch_patches.dynamo import never_compile
+from hora.torch_patches.optimizer_steps import patch_steps
+
+
+def without_optimizer(
+    leaves: Iterable[torch.Tensor], reached: set[int] | None = None
+) -> list[torch.Tensor]:
+    """Returns the leaves that no optimizer of hora reduces over all ranks.
+
+    An optimizer also reduces the other parameters of its model, if the pass reaches it. ``reached``
+    has the ``id`` of each such reducer. By default, it is those that hold one of ``leaves``.
+    """
+    unheld = {id(each): each for each in leaves}
+    ids, hooked = set(unheld), GradientReducer.hooked_parameters(set_id=0)
+    if hooked >= ids:
+        return []
+    for each in all_passes():
+        others, reducer = each.extra.other_parameters, each.reducer
+        if not others or reducer.set_id or reducer.is_suspended:
+            continue
+        holds = not ids.isdisjoint(map(id, reducer.parameters))
+        if holds if reached is None else id(reducer) in reached:
+            hooked.update(map(id, others.values()))
+    return [leaf for key, leaf in unheld.items() if key not in hooked and not _is_sharded(leaf)]
+
+
+def _is_sharded(leaf: torch.Tensor) -> bool:
+    """Returns whether the leaf belongs to FSDP or to tensor parallelism."""
+    if type(leaf) not in PLAIN_TYPES:
+        return type(leaf).__module__.startswith("torch.distributed.")
+    is_freed = leaf.layout is torch.strided and not leaf.untyped_storage().nbytes()
+    return is_freed or hasattr(leaf, "_is_flat_param")
+
+
+class PendingLeaves:
+    """The leaves whose average is due, which may be those of several passes. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        """Forgets the leaves."""
+        self._readable: dict[int, torch.Tensor] = {}
+        self._reached: dict[int, torch.Tensor] = {}
+        self._is_due = False
+        self._group = reset_count()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether any rank may have such leaves. All ranks agree on it."""
+        return self._is_due and self._group == reset_count()
+
+    def leaves(self) -> list[torch.Tensor]:
+        """Returns the leaves that any rank may have reached."""
+        return list((self._readable | self._reached).values())
+
+    def add(self, calls: Sequence[Captured], leaves: Sequence[torch.Tensor]) -> None:
+        """Adds the leaves without an optimizer that a pass has reached through these calls."""
+        if not (leaves or any(each.has_unreduced for each in calls)):
+            return
+        if not self.is_due:
+            self.clear()
+        self._is_due = True
+        self._readable.update((id(x), x) for each in calls for x in each.readable)
+        self._reached.update((id(x), x) for x in leaves)
+
+    def average(self, current: Pass) -> None:
+        """Gives each leaf the gradient of one process. Collective if that is due."""
+        readable, reached = list(self._readable.values()), list(self._reached.values())
+        is_due = self.is_due
+        self.clear()
+        if is_due:
+            matches = match_leaves([x for x in readable if not _is_sharded(x)], reached)
+            _reject_partial_optimizers(matches)
+            _average(matches, current)
+
+    def check_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raises if the optimizer has used a gradient whose average is still due."""
+        if self.is_due and hasattr(optimizer, "param_groups"):
+            ids = set(map(id, self.leaves()))
+            if without_optimizer(x for x in parameters_of(optimizer) if id(x) in ids):
+                raise UsageError(
+                    f"data_parallel: this {type(optimizer).__name__} has stepped on gradients that "
+                    "cover only this rank's rows, because the latest backward() ran inside "
+                    "no_sync(). Make the last backward pass of each step outside no_sync()"
+                )
+
+
+deferred = PendingLeaves()
+
+
+def end_pass(calls: Sequence[Captured], leaves: Sequence[torch.Tensor], current: Pass) -> None:
+    """Averages the leaves of this pass and of the deferred ones, except inside ``no_sync()``."""
+    deferred.add(calls, leaves)
+    if not deferred.is_due:
+        return
+    models = (x for each in calls for x in each.ddp_models)
+    if is_in_no_sync() or not all(each.require_backward_grad_sync for each in models):
+        patch_steps(_after_step)
+    else:
+        deferred.average(current)
+        if not GradientReducer.hooked_parameters(set_id=0):
+            end_lap()
+
+
+def end_nested_pass(calls: Sequence[Captured], current: Pass) -> None:
+    """Averages the plain tensors. A checkpoint around the calls passes on their gradients next."""
+    if any(each.has_others and each.has_unreduced for each in calls):
+        plain = (x for each in calls for x in each.leaves if not isinstance(x, nn.Parameter))
+        _average(match_leaves([], without_optimizer(plain)), current)
+
+
+@never_compile
+def _after_step(optimizer: torch.optim.Optimizer) -> None:
+    deferred.check_step(optimizer)
+
+
+def _reject_partial_optimizers(matches: Sequence[Match]) -> None:
+    if not GradientReducer.hooked_parameters().isdisjoint(id(each.leaf) for each in matches):
+        raise UsageError(
+            f"data_parallel: the call divides its rows among all {runtime.size()} ranks, but the "
+            "optimizer of its parameters averages over a smaller process set. Remove process_set "
+            "from wrap_optimizer"
+        )
+
+
+def _average(matches: Sequence[Match], current: Pass) -> None:
+    if not matches:
+        return
+    own = [each.leaf.grad for each in matches]
+    means = [_operand(each.leaf) for each in matches]
+    groups: defaultdict[object, list[torch.Tensor]] = defaultdict(list)
+    for each in means:
+        groups[each.device, each.dtype].append(each)
+    options = Options(ALLREDUCE, reduce_op=ReduceOp.AVERAGE)
+    names = (f"data_parallel.leaves.grad.{index}" for index in range(len(groups)))
+    wait_all([start_group_in_place(x, y, options) for x, y in zip(names, groups.values())])  # noqa: B905
+    with torch.enable_grad():
+        results = as_shared(means, own, current)
+    for (leaf, sparse_dim), result in zip(matches, results, strict=True):
+        assert result is not None
+        leaf.grad = result.to_sparse(sparse_dim) if sparse_dim else result
+
+
+def _operand(leaf: torch.Tensor) -> torch.Tensor:
+    """Returns the gradient as a dense tensor that an allreduce may overwrite."""
+    gradient = leaf.grad
+    if gradient is None:
+        return torch.zeros_like(leaf, dtype=gradient_dtype(leaf))
+    if gradient.is_sparse:
+        return gradient.detach().to_dense()
+    return gradient.detach().clone() if gradient.requires_grad else gradient

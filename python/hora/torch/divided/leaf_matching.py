@@ -1,0 +1,144 @@
+"""Decides which leaves of a backward pass are the same tensor on all ranks.
+
+A parameter is identified by its position among those that the function can read. Any other leaf is
+identified by its shape and its values. A plain tensor that is not equal on all ranks belongs to a
+part, as do the positions for which a function computes forces.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+import torch
+from torch import distributed, nn
+from torch.nn.parameter import is_lazy
+
+from hora._internal.message_text import ranks_text
+from hora.errors import MismatchError
+from hora.torch.divided.fingerprints import fingerprints_of
+from hora.torch.objects import allgather_object
+from hora.torch.operations.checksums import checksum
+
+_NAME = "data_parallel.leaves"
+
+
+class Match(NamedTuple):
+    """A leaf whose gradient needs an average."""
+
+    leaf: torch.Tensor
+    sparse_dim: int  # of the result; 0 if it is dense
+
+
+class _State(NamedTuple):
+    """What one rank has for one leaf."""
+
+    kind: int = 0  # 0 without a gradient from this pass, else 1 + the gradient's sparse dimensions
+    checksum: int | None = None  # of the gradient, if DDP may have averaged it
+
+
+class _Other(NamedTuple):
+    """A leaf without a position."""
+
+    is_parameter: bool
+    description: str
+    fingerprint: float
+    state: _State
+
+    def is_like(self, other: _Other) -> bool:
+        return self[:2] == other[:2] and not abs(self.fingerprint - other.fingerprint) >= 1
+
+
+def match_leaves(readable: Sequence[torch.Tensor], reached: Sequence[torch.Tensor]) -> list[Match]:
+    """Returns the leaves that any rank has reached, in the same order on all ranks. Collective.
+
+    Raises:
+        MismatchError: A rank cannot find a parameter that another rank has reached.
+    """
+    reached_ids = set(map(id, reached))
+    listed = [x for x in readable if isinstance(x, nn.Parameter) and not is_lazy(x)]
+    unlisted = {id(each): each for each in (*readable, *reached) if not is_lazy(each)}
+    for each in listed:
+        del unlisted[id(each)]
+    others = list(unlisted.values())
+    states = tuple(tuple(_state_of(x, id(x) in reached_ids)) for x in (*listed, *others))
+    layout = zlib.crc32(repr(list(map(_describe, listed))).encode())
+    described = tuple((isinstance(x, nn.Parameter), _describe(x), _fingerprint(x)) for x in others)
+    own = layout, described, _runs_of(states)
+    gathered = allgather_object(own, _NAME)
+    distinct = list(dict.fromkeys(gathered))  # usually one item, however many ranks there are
+    if any(each[0] != layout for each in distinct):  # the ranks hold different objects
+        return match_leaves([x for x in readable if not isinstance(x, nn.Parameter)], reached)
+    columns = [[_State(*x) for x, count in runs for _ in range(count)] for _, _, runs in distinct]
+    groups = [(leaf, [each[i] for each in columns]) for i, leaf in enumerate(listed)]
+    lists = [
+        [_Other(*x, y) for x, y in zip(each[1], column[len(listed) :], strict=True)]
+        for each, column in zip(distinct, columns, strict=True)
+    ]
+    position = next(i for i, each in enumerate(distinct) if repr(each) == repr(own))
+    for indices in _equal_items(lists):
+        found = [
+            (x[i], item) for x, i, item in zip(lists, indices, distinct, strict=True) if i >= 0
+        ]
+        if len(found) == len(lists):
+            groups.append((others[indices[position]], [each.state for each, _ in found]))
+        elif any(each.is_parameter and each.state.kind for each, _ in found):
+            holders = [item for _, item in found]
+            raise _unmatched(found[0][0], [i for i, x in enumerate(gathered) if x in holders])
+    return [Match(leaf, _sparse_dim(each)) for leaf, each in groups if _needs_average(each)]
+
+
+def _state_of(leaf: torch.Tensor, is_reached: bool) -> _State:
+    gradient = leaf.grad if is_reached else None
+    if gradient is None:
+        return _State()
+    may_be_equal = distributed.is_available() and distributed.is_initialized()
+    has_checksum = may_be_equal and not (gradient.is_sparse or gradient.requires_grad)
+    return _State(1 + gradient.sparse_dim(), checksum(gradient) if has_checksum else None)
+
+
+def _runs_of(states: Sequence[tuple[int | None, ...]]) -> tuple[tuple[object, int], ...]:
+    return tuple((state, len(list(run))) for state, run in groupby(states))
+
+
+def _describe(leaf: torch.Tensor) -> str:
+    return f"{leaf.dtype} of shape {list(leaf.shape)}"
+
+
+def _fingerprint(leaf: torch.Tensor) -> float:
+    return float(sum(fingerprints_of(leaf.detach())))
+
+
+def _equal_items(lists: list[list[_Other]]) -> Iterator[list[int]]:
+    """Yields the index of each distinct item in each list, or -1 where it is missing."""
+    remaining = [dict(enumerate(each)) for each in lists]
+    for first in remaining:
+        for item in list(first.values()):
+            indices = [next((i for i, x in y.items() if x.is_like(item)), -1) for y in remaining]
+            for each, index in zip(remaining, indices, strict=True):
+                each.pop(index, None)
+            yield indices
+        if not any(x.is_parameter for each in remaining for x in each.values()):
+            return  # the first list lacks the remaining items
+
+
+def _needs_average(states: Sequence[_State]) -> bool:
+    is_equal = states[0].checksum is not None and len(set(states)) == 1
+    return not is_equal and any(each.kind for each in states)
+
+
+def _sparse_dim(states: Sequence[_State]) -> int:
+    return min(each.kind for each in states if each.kind) - 1
+
+
+def _unmatched(leaf: _Other, ranks: list[int]) -> MismatchError:
+    return MismatchError(
+        f"data_parallel: backward() has reached a parameter ({leaf.description}) on "
+        f"{ranks_text(ranks)} that hora cannot find on the other ranks, so it cannot average the "
+        "gradient. Pass the module that holds the parameter as an argument of the divided call, "
+        "or write optimizer = hvd.wrap_optimizer(optimizer, model). If the parameter needs no "
+        "gradient, call requires_grad_(False) on it",
+        ranks=ranks,
+    )
