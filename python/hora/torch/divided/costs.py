@@ -22,6 +22,8 @@ from hora import _core
 
 # With more ranks, a part has few pieces, and an estimate of their cost is sufficient.
 _MAX_REFINED_RANKS = 8
+# In T5 and BART, a further piece costs more than _core assumes for two separate encoders.
+_FIXED_COST_FACTOR = 1.25
 _REFINEMENTS = 4  # the most cuts of one order whose pieces are computed
 
 _Rows = NDArray[np.intp]  # indices in the batch
@@ -94,7 +96,7 @@ class _Bisection:
         self._by_mask: _Costs = costs[indices].reshape(len(lengths), -1)
         self._sums: _Costs = self._by_mask.sum(0)
         self._keys = -np.vstack([self._sums, self._by_mask])
-        self._fixed = fixed * len(lengths)
+        self._fixed = _FIXED_COST_FACTOR * fixed * len(lengths)
         self._max_pieces = pieces or math.inf
         self._is_refined = is_refined and pieces != 1
 
