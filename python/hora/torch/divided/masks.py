@@ -148,39 +148,46 @@ class _Reading(NamedTuple):
 
     lengths: torch.Tensor  # of each row, up to its last real position
     has_zeros: torch.Tensor | None  # only for a GPU, because it would need a further wait later
-    cut_labels: dict[str, torch.Tensor]  # whether the lengths cut labels, by argument
+    cut_labels: dict[str, Any]  # by argument, whether the lengths cut labels: a bool or a tensor
 
 
 def _start_reading(mask: Mask, leaves: Sequence[Leaf]) -> _Reading:
-    """Waits for no GPU."""
+    """Waits for no GPU. On the CPU it uses NumPy, which is several times faster for a batch."""
     lengths, has_zeros = mask.values, None
-    if lengths.ndim == 2:
+    if lengths.ndim == 2 and lengths.is_cuda:
         real = lengths.ne(0)
         lengths = (real * torch.arange(1, mask.width + 1, device=real.device)).amax(1)
-        has_zeros = ~real.all() if real.is_cuda else None
+        has_zeros = ~real.all()
+    elif lengths.ndim == 2:
+        flags = lengths.bool().numpy()
+        lengths = torch.from_numpy((mask.width - flags[:, ::-1].argmax(1)) * flags.any(1))
     cut_labels = {}
     for leaf in leaves:
-        if leaf.path in mask.position_dims and (ignored := _ignored(leaf, mask)) is not None:
-            assert leaf.dim is not None
-            find = partial(_values_beyond, (leaf.dim, mask.position_dims[leaf.path]))
-            cut_labels[leaf.name] = any_of_rows(find, ignored, leaf.dim, lengths).all()
+        dim = mask.position_dims.get(leaf.path)
+        if dim is not None and leaf.dim is not None and leaf.path[-1].key != mask.options.source:
+            cut_labels[leaf.name] = _cuts_labels(leaf.value, (leaf.dim, dim), lengths)
     return _Reading(lengths, has_zeros, cut_labels)
 
 
-def _ignored(leaf: Leaf, mask: Mask) -> torch.Tensor | None:
-    """Returns where an argument is -100, or None if it is known not to have that value."""
-    value = leaf.value
-    if leaf.path[-1].key == mask.options.source:
-        return None
-    if isinstance(value, numpy.ndarray):
-        if value.dtype.kind not in "if":
-            return None
-        ignored = torch.from_numpy(value == _IGNORED)
-    elif value.dtype.is_signed:
-        ignored = value.eq(_IGNORED)
-    else:
-        return None
-    return ignored if ignored.is_cuda or isinstance(value, DividedField) or ignored.any() else None
+def _cuts_labels(value: Any, dims: tuple[int, int], lengths: torch.Tensor) -> Any:
+    """Returns whether an argument has both -100 and other values beyond the lengths."""
+    if type(value) is torch.Tensor and value.dtype is torch.int64 and not value.is_cuda:
+        value = value.numpy()
+    if not (value.dtype.kind in "if" if isinstance(value, numpy.ndarray) else value.is_signed()):
+        return False
+    ignored = value == _IGNORED
+    if isinstance(ignored, numpy.ndarray) or not (
+        ignored.is_cuda or isinstance(value, DividedField)
+    ):
+        ignored = numpy.asarray(ignored)
+        if not numpy.count_nonzero(ignored):
+            return False
+        if not lengths.is_cuda:
+            ignored = ignored if dims == (0, 1) else numpy.moveaxis(ignored, dims, (0, 1))
+            rest = ignored[numpy.arange(ignored.shape[1]) >= lengths.numpy()[:, None]]
+            return 0 < numpy.count_nonzero(rest) < rest.size
+        ignored = torch.from_numpy(ignored)
+    return any_of_rows(partial(_values_beyond, dims), ignored, dims[0], lengths).all()
 
 
 def _values_beyond(
@@ -198,18 +205,22 @@ def _values_beyond(
             for x in (flags, lengths)
         )
     beyond = torch.arange(flags.shape[-1], device=flags.device) >= lengths.to(flags.device)[:, None]
-    return torch.stack([(flags & beyond).any(), (beyond > flags).any()])
+    return torch.stack([(flags & beyond).any(), (~flags & beyond).any()])
+
+
+def _is_on_gpu(value: object) -> bool:
+    return isinstance(value, torch.Tensor) and value.is_cuda
 
 
 def _on_host(readings: Sequence[_Reading]) -> list[_Reading]:
     """Copies all values from the GPU at once."""
 
-    def tensors(each: _Reading) -> Iterator[torch.Tensor]:
+    def tensors(each: _Reading) -> Iterator[Any]:
         found = each.lengths, each.has_zeros, *each.cut_labels.values()
-        return (x for x in found if x is not None and x.is_cuda)
+        return filter(_is_on_gpu, found)
 
     def take(tensor: Any) -> Any:
-        return next(copies).view(tensor.shape) if tensor is not None and tensor.is_cuda else tensor
+        return next(copies).view(tensor.shape) if _is_on_gpu(tensor) else tensor
 
     on_gpu = [x for each in readings for x in tensors(each)]
     joined = torch.cat([x.reshape(-1).to(on_gpu[0].device, torch.int64) for x in on_gpu])
@@ -237,11 +248,11 @@ def _with_lengths(mask: Mask, reading: _Reading, warned: set[str]) -> Mask:
                 _warn_of_kept_padding(mask.name)
         return mask._replace(lengths=[mask.width] * len(lengths))
     for name, is_cut in reading.cut_labels.items():
-        if is_cut.is_cuda:
+        if _is_on_gpu(is_cut):
             check = partial(_check_labels, "in an earlier call, ", mask.name, name)
             late_checks.add(is_cut.view(1, 1), check)
         else:
-            _check_labels("", mask.name, name, [[is_cut.item()]])
+            _check_labels("", mask.name, name, [[bool(is_cut)]])
     return mask._replace(lengths=lengths)
 
 

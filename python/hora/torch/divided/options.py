@@ -178,8 +178,8 @@ def _check_lists(options: Options, masks: int) -> None:
             '[[], ["logits"]]',
         ),
     ):
-        has_items = isinstance(value, (list, tuple)) and len(value) == masks
-        if value and not (has_items and all(isinstance(x, kinds) for x in value)):  # type: ignore[union-attr]
+        items = value if isinstance(value, (list, tuple)) else ()
+        if value and not (len(items) == masks and all(isinstance(x, kinds) for x in items)):
             expected = f"one list of names for each of the {masks} items of mask, as in "
             raise _invalid(option, value, f"{expected}{option}={example} for two masks")
     stride = options.stride

@@ -197,7 +197,7 @@ def test_total_is_not_iterable_for_a_container_that_tries(hvd):
 # --- several masks, and strides ------------------------------------------------------------------
 
 
-@pytest.mark.ranks(2)
+@pytest.mark.ranks(2, 4)
 @pytest.mark.depends_on_size
 @pytest.mark.parametrize("pieces", [None, 1])
 @pytest.mark.parametrize("are_similar", [True, False])
