@@ -55,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
         paragraphs.append("The script got --original. Put the options of hora verify before it.")
     elif args.original is None and verdict.status is Status.AGREE:
         paragraphs.append(_WITHOUT_ORIGINAL)
-    print("\n\n".join(map(_wrap, paragraphs + notes.discarded_files(runs))))
+    print("\n\n".join(map(_wrap, paragraphs + notes.notes_on(runs))))
     return verdict.status
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 import numpy
 
 from hora.cli.verify import distances
 from hora.cli.verify.difference import Cause, Difference, listed
-from hora.cli.verify.records import CallDifference, Run, Sketch, TermGradient
+from hora.cli.verify.records import CallDifference, Run, Sketch, Step, TermGradient
 
 _INTERACTION_REMEDY = (
     "Return the rows, and combine them after the call, as for mixup or a contrastive, Dice or "
@@ -35,7 +36,7 @@ def call_cause(calls: Sequence[CallDifference]) -> Cause | None:
         return wrong_out_dim(first)
     cause = _padding(calls) or _totals(calls)
     if first.distance > first.tolerance / 10 or cause is not None:
-        cause = _padding(calls) or _wrong_in_dim(first) or cause or _interaction(first)
+        cause = _padding(calls) or _wrong_argument(first) or cause or _interaction(first)
         amount = f" by {first.distance:.2g} of its norm" if first.distance < math.inf else ""
         symptom = f"The {first.result} of {first.function} differs from the undivided one{amount}"
         return Cause(f"{symptom}. {cause.text}", cause.remedy)
@@ -52,12 +53,38 @@ def wrong_out_dim(call: CallDifference) -> Cause:
     )
 
 
-def loss_cause(difference: Difference) -> Cause | None:
+def whole_lists(names: Sequence[str]) -> Cause:
+    """Returns the cause of a function that reads the items of other rows."""
+    return Cause(
+        f"Every rank gets all items of {listed(names)}, but the function reads one for each of its "
+        "rows: the parts give the undivided results if those items are divided too",
+        f"Mark a list with one item per row, as in hvd.Samples({names[0]})",
+    )
+
+
+def repeated_noise(run: Run) -> Cause | None:
+    """Returns a cause if several ranks draw the same numbers for their rows."""
+    for index in range(len(run.steps)):
+        counts = Counter(x for each in run.processes for x in each.steps[index].shared_generators)
+        if shared := sorted(each for each, ranks in counts.items() if ranks > 1):
+            return Cause(
+                f"{shared[0].function} draws numbers for its rows from {shared[0].description}, "
+                "which is not an argument of the call. All ranks share that generator, so each "
+                "part repeats the noise of the others",
+                "Draw the noise before the call and pass it as an argument, or draw it from a "
+                "global generator. A generator that the call gets as an argument, without None in "
+                "in_dims, also gives each rank its own numbers",
+            )
+    return None
+
+
+def loss_cause(difference: Difference, on_one_rank: Step | None) -> Cause | None:
     """Returns a cause after the calls, for a script that agrees on one rank."""
-    if names := sorted(difference.actual.used_padding):
+    undivided = on_one_rank.used_padding if on_one_rank else set()
+    if names := sorted(difference.actual.used_padding | undivided):
         return Cause(
             f"The loss depends on the padding: it uses the padded positions of the "
-            f"{listed(names)}, which data_parallel fills with zeros",
+            f"{listed(names)}, which data_parallel does not compute",
             "Exclude these positions after the call, as with the mask or ignore_index, or remove "
             "mask",
         )
@@ -73,17 +100,34 @@ def loss_cause(difference: Difference) -> Cause | None:
 
 
 def _padding(calls: Sequence[CallDifference]) -> Cause | None:
-    if not any(each.depends_on_padding for each in calls):
+    faults = [each.padding for each in calls if each.padding is not None]
+    if not faults:
         return None
+    fault = max(faults, key=lambda each: (bool(each.cut), len(each.omitted), bool(each.mask)))
+    if fault.cut:
+        return Cause(
+            f"padded names {fault.cut}, which has data beyond the lengths of {fault.mask}. The "
+            "function uses that data, and the call removes it",
+            f"Remove {fault.cut} from padded, or give it its own mask in a list of masks. If those "
+            "values are padding, apply the mask to them inside the function",
+        )
+    if fault.omitted:
+        return Cause(
+            f"padded omits {listed(fault.omitted)}: the parts give the undivided results if the "
+            "call removes that padding too",
+            "Add each argument with one value per position to padded",
+        )
     return Cause(
-        "The function depends on the padding: the same rows give other results after mask has "
-        "removed their surplus padding",
+        f"The function depends on the padding{f' of {fault.mask}' if fault.mask else ''}: the same "
+        "rows give other results after mask has removed their surplus padding",
         "Remove mask, or keep the padding from changing a result. Apply the mask in each "
         "attention, convolution, recurrent layer and mean over the positions",
     )
 
 
-def _wrong_in_dim(call: CallDifference) -> Cause | None:
+def _wrong_argument(call: CallDifference) -> Cause | None:
+    if call.whole_lists:
+        return whole_lists(call.whole_lists)
     if not call.in_dims:
         return None
     changes = listed(

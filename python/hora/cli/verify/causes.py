@@ -27,15 +27,16 @@ def certain_cause(difference: Difference) -> Cause | None:
     )
 
 
-def find_causes(difference: Difference, differs_on_one_rank: Callable[[], bool]) -> list[Cause]:
+def find_causes(difference: Difference, run_on_one_rank: Callable[[], Run]) -> list[Cause]:
     """Returns the other causes with evidence. An earlier one would also give the later symptoms."""
     for find in _initial_values, _other_data, _other_batches, _wrong_call, _missing_gradient:
         if cause := find(difference):
             return [cause]
-    if differs_on_one_rank():
+    on_one_rank = next(iter(run_on_one_rank().steps[difference.index :]), None)
+    if on_one_rank and distances.steps_differ(difference.expected, on_one_rank):
         return [_other_computation(difference)]
     if difference.converted.uses_data_parallel:
-        return [cause] if (cause := call_causes.loss_cause(difference)) else []
+        return [cause] if (cause := call_causes.loss_cause(difference, on_one_rank)) else []
     if cause := _not_finite(difference):
         return [cause]
     return division_causes(difference)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from hora.cli.verify import call_causes, causes, distances
 from hora.cli.verify.difference import Cause, Difference, listed
-from hora.cli.verify.distances import gradient_distance, is_evidence, norm, shapes_of
+from hora.cli.verify.distances import gradient_distance, is_evidence, shapes_of, steps_differ
 from hora.cli.verify.division_causes import other_noise
-from hora.cli.verify.records import CallDifference, Reason, Run, Step
+from hora.cli.verify.records import CallDifference, Reason, Run
 
 _NO_CAUSE = (
     "hora verify found no evidence for a cause. The script agrees on one rank, so look for a value "
@@ -76,9 +77,11 @@ def check_reference(reference: Run) -> Verdict | None:
 
 def compare(reference: Run, converted: Run, further: FurtherRuns) -> Verdict:
     """Returns the verdict on a converted script. ``reference`` has passed ``check_reference``."""
+    if cause := call_causes.repeated_noise(converted):
+        return _differ("Different rows of a batch get the same noise.", [cause], converted)
     different, equal = [], []
     for index, expected in enumerate(reference.steps[: len(converted.steps)]):
-        if any(_differs(expected, each.steps[index]) for each in converted.processes):
+        if any(steps_differ(expected, each.steps[index]) for each in converted.processes):
             different.append(index)
         elif is_evidence(expected):
             equal.append(index)
@@ -111,30 +114,15 @@ def _why_unusable(run: Run) -> str:
     return ""
 
 
-def _differs(expected: Step, actual: Step) -> bool:
-    if shapes_of(expected) != shapes_of(actual):
-        return True
-    if not math.isfinite(norm(*expected.gradients)):
-        return False
-    if gradient_distance(expected, actual).is_different:
-        return True
-    # Clipping hides a constant factor, but only while the gradients are large.
-    norms = zip(expected.clipped_norms, actual.clipped_norms, strict=False)
-    return any(abs(x - y) > distances.tolerance_of(expected) * x for x, y in norms)
-
-
 def _explain(difference: Difference, further: FurtherRuns) -> Verdict:
-    def differs_on_one_rank() -> bool:
-        steps = further.on_one_rank(difference.index + 1).steps[difference.index :]
-        return bool(steps) and _differs(difference.expected, steps[0])
-
     certain, converted = causes.certain_cause(difference), difference.converted
     summary = _describe(difference)
     calls = call_causes.differing_calls(converted, difference.different)
     if not certain and (reason := _call_randomness(calls) or _find_randomness(difference, further)):
         verdict = _not_compared(reason)
         return Verdict(verdict.status, [*verdict.paragraphs, f"With that randomness: {summary}"])
-    found = [certain] if certain else causes.find_causes(difference, differs_on_one_rank)
+    on_one_rank = partial(further.on_one_rank, difference.index + 1)
+    found = [certain] if certain else causes.find_causes(difference, on_one_rank)
     verdict = _differ(summary, found, converted)
     if converted.failure:
         verdict.paragraphs.append(f"Later, {converted.label} {converted.failure}")
@@ -147,7 +135,9 @@ def _describe(difference: Difference) -> str:
         f"The gradients differ in {len(difference.different)} of {compared} steps, first in step "
         f"{difference.index + 1}"
     )
-    actual = next(each for each in difference.actual_by_rank if _differs(difference.expected, each))
+    actual = next(
+        each for each in difference.actual_by_rank if steps_differ(difference.expected, each)
+    )
     if shapes_of(actual) != shapes_of(difference.expected):
         return f"{text}."
     distance = gradient_distance(difference.expected, actual)
@@ -159,6 +149,8 @@ def _describe(difference: Difference) -> str:
 
 
 def _call_randomness(calls: Sequence[Sequence[CallDifference]]) -> str:
+    if any(each.padding for by_rank in calls for each in by_rank):
+        return ""  # that evidence comes from runs with equal random numbers
     for call in (each for by_rank in calls for each in by_rank):
         if not call.is_repeatable:
             return _NOT_REPEATABLE.format(call.function)
@@ -175,7 +167,7 @@ def _find_randomness(difference: Difference, further: FurtherRuns) -> str:
     if sources and not difference.has_loader:  # no run can vary them and keep its batches
         return _RANDOMNESS.format(other_draws)
     again = further.reference(difference.index + 1, has_other_seeds=bool(sources)).steps
-    if len(again) <= difference.index or not _differs(expected, again[difference.index]):
+    if len(again) <= difference.index or not steps_differ(expected, again[difference.index]):
         return ""
     other_runs = f"two runs of {reference.label} differ from each other"
     return _RANDOMNESS.format(other_draws if sources else other_runs)

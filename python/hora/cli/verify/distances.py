@@ -88,6 +88,19 @@ def gradient_distance(reference: Step, step: Step, factor: float = 1.0) -> Gradi
     return GradientDistance(_ratio(math.hypot(*errors), total), parameters, tolerance_of(reference))
 
 
+def steps_differ(expected: Step, actual: Step) -> bool:
+    """Returns whether rounding cannot explain the difference between the gradients."""
+    if shapes_of(expected) != shapes_of(actual):
+        return True
+    if not math.isfinite(norm(*expected.gradients)):
+        return False
+    if gradient_distance(expected, actual).is_different:
+        return True
+    # Clipping hides a constant factor, but only while the gradients are large.
+    norms = zip(expected.clipped_norms, actual.clipped_norms, strict=False)
+    return any(abs(x - y) > tolerance_of(expected) * x for x, y in norms)
+
+
 def constant_factor(reference: Step, step: Step) -> float | None:
     """Returns the factor that explains most of the difference between the gradients, if any.
 

@@ -98,7 +98,8 @@ def run(task: Task) -> Run:
                 launcher.communicate()
                 raise
         processes = [records.read(Path(folder), rank) for rank in range(task.size)]
-    return Run(task.label, processes, describe_failure(processes, tail), tracer.discarded)
+    failure = describe_failure(processes, tail)
+    return Run(task.label, processes, failure, tracer.discarded, tracer.shared_files)
 
 
 def _read_output(lines: Iterable[str]) -> str:

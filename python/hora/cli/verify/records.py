@@ -7,6 +7,7 @@ number of elements.
 from __future__ import annotations
 
 import pickle
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -91,6 +92,34 @@ class TermGradient(NamedTuple):
     gradient: Sketch | None  # for the parameters
 
 
+class PaddingFault(NamedTuple):
+    """The same rows give other results without their surplus padding.
+
+    The function depends on the padding, unless ``cut`` or ``omitted`` shows a wrong ``padded``.
+    """
+
+    mask: str  # its name, if the call has several or ``cut`` is set
+    cut: str = ""  # a padded argument that has data beyond the lengths, which the function uses
+    omitted: tuple[str, ...] = ()  # the arguments whose addition to ``padded`` gives equal results
+
+
+class SharedGenerator(NamedTuple):
+    """A generator that is no argument, and from which a divided function draws for each row."""
+
+    function: str
+    description: str
+    seed: int  # equal on the ranks that draw the same numbers
+
+
+class Surplus(Enum):
+    """A way in which a rank gets all rows of a batch, although it computes with only its own."""
+
+    LOADED = "the batches of a DataLoader"
+    UNINDEXED = "those of a DataLoader that has no batches of indices"
+    EXCHANGED = "the fields that parallel_loader exchanges"
+    RESULTS = "the results of divided calls"
+
+
 @dataclass
 class CallDifference:
     """A result of ``data_parallel`` that differs from that of the undivided function.
@@ -103,9 +132,10 @@ class CallDifference:
         has_other_draws: A piece has used other random numbers than the undivided function.
         is_repeatable: The undivided function has the same result in a second run.
         shapes: The undivided and the joined shape, if the former lacks the rows.
-        depends_on_padding: A piece of this rank has other results with its full padding.
+        padding: Why a piece of this rank has other results with its full padding, if it has.
         has_unequal_samples: An argument is a ``Samples`` of tensors with different shapes.
         in_dims: Other dimensions of the arguments, with which parts give the undivided results.
+        whole_lists: The lists among the arguments whose division gives the undivided results.
         whole_terms: Those of the undivided function.
         piece_terms: Those of each piece of this rank.
     """
@@ -117,9 +147,10 @@ class CallDifference:
     has_other_draws: bool = False
     is_repeatable: bool = True
     shapes: tuple[tuple[int, ...], ...] = ()
-    depends_on_padding: bool = False
+    padding: PaddingFault | None = None
     has_unequal_samples: bool = False
     in_dims: dict[str, int | None] = field(default_factory=dict)
+    whole_lists: list[str] = field(default_factory=list)
     whole_terms: list[TermGradient] = field(default_factory=list)
     piece_terms: list[list[TermGradient]] = field(default_factory=list)
 
@@ -152,6 +183,9 @@ class Step:
         largest_call: The most rows that a call of such a function has divided.
         call_differences: The largest one of each such function, by its name.
         used_padding: The results of such calls whose padded positions have got a gradient.
+        shared_generators: Those of such calls.
+        whole_bytes: The sizes of the whole batches and results of the training.
+        gradient_bytes: The size of the gradients.
     """
 
     optimizer: str = ""
@@ -177,6 +211,23 @@ class Step:
     largest_call: int = 0
     call_differences: dict[str, CallDifference] = field(default_factory=dict)
     used_padding: set[str] = field(default_factory=set)
+    shared_generators: set[SharedGenerator] = field(default_factory=set)
+    whole_bytes: Counter[Surplus] = field(default_factory=Counter)
+    gradient_bytes: int = 0
+
+
+class Line(NamedTuple):
+    """A line of the script."""
+
+    file: str
+    number: int
+
+
+class Computation(NamedTuple):
+    """The multiplications of the models' forward passes in one process, for whole batches."""
+
+    inside: int  # of divided calls
+    outside: dict[Line, int]  # by the line that has called the model
 
 
 class Reason(Enum):
@@ -202,6 +253,7 @@ class Process:
     steps: list[Step] = field(default_factory=list)
     end: End | None = None
     warnings: list[str] = field(default_factory=list)
+    computation: Computation | None = None
 
 
 @dataclass
@@ -213,12 +265,14 @@ class Run:
         processes: By rank.
         failure: Why the run has failed, as the rest of a sentence that starts with the label.
         discarded: The bytes of the new files in each folder that had many of them.
+        shared_files: The ranks that have written each file, if there are several.
     """
 
     label: str
     processes: list[Process]
     failure: str = ""
     discarded: dict[str, int] = field(default_factory=dict)
+    shared_files: dict[str, list[int]] = field(default_factory=dict)
 
     @property
     def warnings(self) -> list[str]:
@@ -237,7 +291,7 @@ class Run:
         return self.processes[0].steps[: min(len(each.steps) for each in self.processes)]
 
 
-def append(folder: Path, rank: int, record: Step | End | str) -> None:
+def append(folder: Path, rank: int, record: Step | Computation | End | str) -> None:
     """Adds a record to the file of a rank. A string is a warning."""
     with (folder / f"rank{rank}").open("ab") as file:
         pickle.dump(record, file)
@@ -251,6 +305,8 @@ def read(folder: Path, rank: int) -> Process:
             while not isinstance(record := pickle.load(file), End):
                 if isinstance(record, Step):
                     process.steps.append(record)
+                elif isinstance(record, Computation):
+                    process.computation = record
                 else:
                     process.warnings.append(record)
             process.end = record

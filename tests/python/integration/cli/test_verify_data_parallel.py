@@ -103,6 +103,65 @@ def test_reference_without_an_original_keeps_the_padding(verify):
 
 
 @pytest.mark.full
+def test_fill_value_does_not_hide_a_loss_over_the_padding(verify):
+    case = """\
+        model, batches = Text(), texts()
+        options = dict(mask="mask", padded=["ids"], padded_results={...: {"fill": -torch.inf}})
+        encode = divide(model, **options)
+        loss = lambda ids, y: F.cross_entropy(encode(ids, ids != 0)[..., 0], y * 0)
+        """
+    status, output = verify(script([case]), "-np", "2")
+    assert status == 1 and "it uses the padded positions of the result of Text" in output, output
+
+
+@pytest.mark.full
+def test_error_that_a_short_list_causes_has_its_remedy(verify):
+    case = """\
+        batches, scaled = vectors(4), divide(lambda x, n: model(x * torch.tensor(n)[:, None]))
+        call = lambda x: scaled(x, [1, 2, 3, 4][: len(x)])
+        """
+    status, output = verify(script([case]), "-np", "2")
+    assert status == 2 and "as in hvd.Samples(n)" in output, output
+
+
+LIMITED = """\
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layer = nn.Linear(8, 8)
+        def forward(self, x):
+            return self.layer(x)
+        def predict(self, x):
+            return F.linear(self(x), self.layer.weight)
+    batches = DataLoader(TensorDataset(torch.randn(24, 50, 8), torch.zeros(24)), 12)
+    model, log = divide(Model()), open("log.txt", "a")
+    def loss(x, y):
+        with torch.inference_mode():
+            targets = model.predict(x)
+        outputs = model(x) + x @ model.layer.weight.T
+        print("step", file=log)
+        return F.mse_loss(outputs, targets.clone())
+    """
+
+
+@pytest.mark.extended
+def test_notes_follow_the_verdict_and_keep_its_status(verify, tmp_path):
+    status, output = verify(script([LIMITED]), "-np", "2")
+    lines = (tmp_path / "train.py").read_text().splitlines()
+    number = lines.index("        targets = model.predict(x)") + 1
+    assert status == 0 and output.startswith("PASSED"), output
+    for part in (
+        "75% of the model's computation ran outside divided calls",
+        f"50% train.py:{number} targets = model.predict(x) 25% train.py:{number + 1} outputs =",
+        "its own file: log.txt (ranks 0, 1) Note:",
+        "loads or receives 19.2 kB for the rows of the other ranks, and its gradients have 288",
+        "9.62 kB loaded, as whole batches. Let each rank load only its part",
+        "9.6 kB received, as whole results. Compute the loss inside the call",
+    ):
+        assert part in output, output
+
+
+@pytest.mark.full
 def test_further_calls_do_not_disturb_a_sharded_update(verify):
     diff = script([CORRECT["loss with noise"]])
     diff = diff.replace("optimizer, model)", "optimizer, model, algorithm=hvd.ShardedUpdate())")

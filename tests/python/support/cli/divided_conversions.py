@@ -69,10 +69,11 @@ WITHOUT_LOADER = {
         batches = ((torch.randn(10, 8), torch.randint(3, (10,))) for _ in itertools.count())
         own, generator = numpy.random.default_rng(0), torch.Generator().manual_seed(0)
         @divide
-        def call(x):
+        def noisy(x, generator):
             x = x + torch.randn(x.shape) * torch.rand(len(x), 1, generator=generator)
             x = x + torch.Tensor(numpy.random.normal(size=x.shape)) * own.random()
             return model(F.dropout(x) * random.uniform(1, 2) * numpy.random.rand())
+        call = lambda x: noisy(x, generator)
         """,
     "mask": """\
         model, batches = Text(), texts()
@@ -87,6 +88,23 @@ WITHOUT_LOADER = {
         def loss(x, y):
             value = F.cross_entropy(model(x, None).mT, (x % 3).where(x != 0, -100))
             return batch_mean(value, (x != 0).sum())
+        """,
+    "several masks": """\
+        model, batches = Text(), texts()
+        masks = [lambda x, z: x != 0, lambda x, z: z != 0]
+        @divide(mask=masks, padded=[["x"], ["z"]], padded_results=[True, {...: 2}])
+        def scores(x, z):
+            return model(x, None) @ model(z, None).mT
+        def call(x):
+            z = x.roll(1, 0)[:, :44]
+            return (scores(x, z) * (x != 0)[..., None] * (z != 0)[:, None]).mean(1)[:, :3]
+        """,
+    "every argument in padded": """\
+        model, batches = Text(), texts()
+        @divide(mask="mask", padded=["ids", "weights"])
+        def encode(ids, mask, weights):
+            return pooled(model(ids, mask) * weights[:, -ids.shape[1] :, None], mask)
+        call = lambda ids: encode(ids, ids != 0, ids / 9)
         """,
     "padded results": """\
         model, batches = Text(), texts()
@@ -161,6 +179,28 @@ CORRECT = WITHOUT_LOADER | {
         counting.register_buffer("scale", torch.zeros(()))
         call = divide(lambda x: model(x.mul_(2)))
         """,
+    "LayerDrop with its own generators": """\
+        generator, other = torch.Generator().manual_seed(0), random.Random(0)
+        scale = lambda: torch.rand(8, generator=generator) + other.random()
+        call = divide(lambda x: model(x * scale()))
+        """,
+    "a generator for each rank": """\
+        generator = torch.Generator().manual_seed(int(os.environ.get("RANK", "0")))
+        call = divide(lambda x: model(x + torch.randn(x.shape, generator=generator)))
+        """,
+    "noise drawn before the call": """\
+        own, noisy = numpy.random.default_rng(0), divide(lambda x, noise: model(x + noise))
+        call = lambda x: noisy(x, torch.Tensor(own.normal(size=x.shape)))
+        """,
+    "short list as Samples": """\
+        batches = vectors(4, 8)
+        scaled = divide(lambda x, n: model(torch.stack([a * b for a, b in zip(x, n)])))
+        call = lambda x: scaled(x, Samples([1, 2, 3, 4]))
+        """,
+    "constant with one item per row": """\
+        batches, scaled = vectors(4, 8), divide(lambda x, size: model(x * sum(size)))
+        call = lambda x: scaled(x, (1, 2, 3, 4))
+        """,
     "checkpoint around the call": """\
         divided = divide(model)
         call = lambda x: checkpoint(divided, x, use_reentrant=False)
@@ -193,6 +233,97 @@ MISTAKES = {
         call = lambda ids: encode(ids, ids != 0).mean(1)
         """,
         "it uses the padded positions of the result of Text",
+    ),
+    "mean over the padding, with positions": (
+        """\
+        model, batches = Text(), texts()
+        @divide(mask="mask", padded=["ids", "positions"])
+        def encode(ids, mask, positions):
+            return (model(ids, mask) * positions[..., None]).mean(1)
+        call = lambda ids: encode(ids, ids != 0, torch.arange(48.0).repeat(12, 1))
+        """,
+        "The function depends on the padding",
+    ),
+    "mean over the padding, with draws in training": (
+        """\
+        model, batches = Text(), texts()
+        @divide(mask="mask", padded=["ids"])
+        def encode(ids, mask):
+            scales = [random.random() if model.training else 1.0 for _ in ids]
+            return model(ids, mask).mean(1) * torch.tensor(scales)[:, None]
+        call = lambda ids: encode(ids, ids != 0)
+        """,
+        "The function depends on the padding",
+    ),
+    "mean over the padding of the second mask": (
+        """\
+        model, batches = Text(), texts()
+        @divide(mask=["first", "second"], padded=[["x"], ["z"]])
+        def encode(x, first, z, second):
+            return pooled(model(x, first), first) + model(z, second).mean(1)
+        call = lambda x: encode(x, x != 0, x.roll(1, 0), x.roll(1, 0) != 0)
+        """,
+        "The function depends on the padding of second",
+    ),
+    "target in the padded of the source": (
+        """\
+        model, batches = Text(), texts()
+        @divide(mask="mask", padded=["ids", "target"])
+        def encode(ids, mask, target):
+            return pooled(model(ids, mask), mask) + pooled(model(target, None), target != 0)
+        call = lambda ids: encode(ids, ids != 0, ids.roll(1, 0))
+        """,
+        "padded names target, which has data beyond the lengths of mask",
+    ),
+    "argument that padded omits": (
+        """\
+        model, batches = Text(), texts()
+        @divide(mask="mask", padded=["ids"])
+        def encode(ids, mask, weights):
+            return pooled(model(ids, mask) * weights[:, -ids.shape[1] :, None], mask)
+        call = lambda ids: encode(ids, ids != 0, ids / 9)
+        """,
+        "padded omits weights",
+    ),
+    "shared generator": (
+        """\
+        generator = torch.Generator().manual_seed(0)
+        call = divide(lambda x: model(x + torch.randn(x.shape, generator=generator)))
+        """,
+        "from the torch.Generator generator, which is not an argument",
+    ),
+    "shared generator of a module, for each row": (
+        """\
+        class Noise(nn.Module):
+            def forward(self, x):
+                return torch.stack([each + torch.rand(9, generator=self.source) for each in x])
+        call = divide(model := classifier(Noise()))
+        model[1].source = torch.Generator()
+        """,
+        "from the torch.Generator Noise.source, which is not an argument",
+    ),
+    "shared generator of NumPy": (
+        """\
+        rng = numpy.random.default_rng(0)
+        call = divide(lambda x: model(x + torch.Tensor(rng.normal(size=x.shape))))
+        """,
+        "from the numpy.random.Generator rng, which is not an argument",
+    ),
+    "short list with one item per row": (
+        """\
+        batches = vectors(4, 8)
+        scaled = divide(lambda x, scales: model(torch.stack([a * b for a, b in zip(x, scales)])))
+        call = lambda x: scaled(x, [1, 2, 3, 4])
+        """,
+        "as in hvd.Samples(scales)",
+    ),
+    "short tuple of NumPy's numbers": (
+        """\
+        batches = vectors(3, 6)
+        scaled = divide(lambda x, scales: model(torch.stack([a * b for a, b in zip(x, scales)])))
+        call = lambda x: scaled(x, tuple(numpy.float32([1, 2, 3])))
+        """,
+        "as in hvd.Samples(scales)",
     ),
     "count of rows with a mask": (
         """\
@@ -296,6 +427,13 @@ MISTAKES = {
 NOT_COMPARABLE = {
     "draws for each sample": (
         "call = divide(lambda x: model(torch.stack([each * random.random() for each in x])))\n",
+        "cannot assign to its rows",
+    ),
+    "generator of NumPy for each rank": (
+        """\
+        rng = numpy.random.default_rng(int(os.environ.get("RANK", "0")))
+        call = divide(lambda x: model(x + torch.Tensor(rng.normal(size=x.shape))))
+        """,
         "cannot assign to its rows",
     ),
     "global counter": (

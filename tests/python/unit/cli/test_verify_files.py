@@ -27,12 +27,13 @@ def files(tmp_path):
 
 
 def run(files, *programs, is_traced=True, kept=(), inspect=lambda _: None):
-    """Runs the programs one after another, in one run. Returns the result of the last one."""
+    """Runs the programs in turn, as the ranks of one run. Returns the result of the last one."""
     kept = [files / each for each in kept]
     with tempfile.TemporaryDirectory() as folder, Tracer(Path(folder), kept) as tracer:
         tracer.start()
-        for program in programs:
-            command = sys.executable, operations.__file__, program.__name__, *[folder] * is_traced
+        for rank, program in enumerate(programs):
+            command = [sys.executable, operations.__file__, program.__name__]
+            command += [folder, str(rank)] * is_traced
             done = subprocess.run(
                 ["sh", "-c", '"$@"; exit', "launcher", *command],  # see the comment of Tracer
                 cwd=files,
@@ -152,6 +153,12 @@ def test_file_cannot_be_moved_out_of_a_kept_folder(files):
     assert (files / "a/b").exists()
     run(files, operations.move_a_file_out_of_a, kept=["a", "moved"])
     assert (files / "moved").read_text() == "old a/b"
+
+
+def test_tracer_reports_the_files_that_several_ranks_have_written(files):
+    tracers, write = [], operations.write_on_every_rank
+    run(files, write, operations.append_to_a_file, write, kept=["a"], inspect=tracers.append)
+    assert tracers[0].shared_files == {str(files / x): [0, 2] for x in ("log", "a/b", "best")}
 
 
 def test_tracer_reports_the_large_new_files_that_it_discards(files, monkeypatch):

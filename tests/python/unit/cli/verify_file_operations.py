@@ -1,6 +1,6 @@
 """Programs that use files, for the tests of the tracer of ``hora verify``. They need no PyTorch.
 
-Usage: verify_file_operations.py FUNCTION [FOLDER]   (the folder of the tracer, if there is one)
+Usage: verify_file_operations.py FUNCTION [FOLDER RANK]   (for the tracer, if there is one)
 """
 
 from __future__ import annotations
@@ -280,6 +280,18 @@ def create_large_files():
     write("a/small", "w")
 
 
+def write_on_every_rank():
+    write("log", "a")
+    write("a/b", "w")
+    write(own := f"own{os.getpid()}", "w")
+    shell(f"cp {own} temporary{own}; mv temporary{own} best")
+    write("lock", "w", "")
+    write("b/a", "r+", "")
+    write("/dev/null", "w")
+    write("removed", "w")
+    os.unlink("removed")
+
+
 def change_through_a_read_only_descriptor():
     with open("out/model") as file:
         os.fchmod(file.fileno(), 0)
@@ -303,5 +315,5 @@ def print_a_file():
 
 if __name__ == "__main__":
     if sys.argv[2:]:
-        tracer.attach(Path(sys.argv[2]))
+        tracer.attach(Path(sys.argv[2]), int(sys.argv[3]))
     print(json.dumps(globals()[sys.argv[1]]()))

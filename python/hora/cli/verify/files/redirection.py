@@ -16,6 +16,7 @@ from hora.cli.verify.files import system_calls
 from hora.cli.verify.files.overlay import Overlay, ProtectionError, failure, has_name
 from hora.cli.verify.files.ptrace import PATH_MAX, StoppedCall
 from hora.cli.verify.files.system_calls import Call, Effect
+from hora.cli.verify.files.writers import Writers
 
 _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
@@ -40,8 +41,9 @@ class _File(NamedTuple):
 class Redirection:
     """Decides on each system call of a run. Not thread-safe."""
 
-    def __init__(self, overlay: Overlay) -> None:
+    def __init__(self, overlay: Overlay, writers: Writers) -> None:
         self._overlay = overlay
+        self._writers = writers
         self._calls = {system_calls.number_of(x.numbers): x for x in system_calls.CALLS.values()}
         self._socket_folders: dict[tuple[int, int], int] = {}  # descriptors, by device and inode
         self._seen_folders: dict[tuple[int, str], str] = {}  # see _as_seen
@@ -51,7 +53,7 @@ class Redirection:
         while self._socket_folders:
             os.close(self._socket_folders.popitem()[1])
 
-    def translate(self, stopped: StoppedCall) -> Arguments | int:
+    def translate(self, stopped: StoppedCall, rank: int) -> Arguments | int:
         """Returns the arguments to replace, or the result of a call that must not run.
 
         Raises:
@@ -78,6 +80,8 @@ class Redirection:
             if effect is Effect.OPEN and flags & os.O_CREAT and file.original.endswith("/"):
                 raise failure(errno.EISDIR)
             real = self._real_path(effect, file.path, flags)
+            if effect is Effect.OPEN and flags & (os.O_WRONLY | os.O_RDWR):
+                self._writers.add(file.path, rank, truncates=bool(flags & os.O_TRUNC))
             real = self._as_seen(stopped.thread, effect, file, real)
             real += "/" * file.original.endswith("/")
             if real != file.original:
@@ -189,6 +193,7 @@ class Redirection:
             raise failure(errno.EINVAL)  # as on other file systems that cannot exchange files
         else:
             overlay.rename(path, files[1].path, replaces=not flags)
+            self._writers.rename(path, files[1].path)
 
     def _get_folder(self, stopped: StoppedCall) -> Arguments | int:
         real = _path_of(stopped.thread, _AT_FDCWD)

@@ -20,6 +20,7 @@ from hora.cli.verify.files import discarded, ptrace, seccomp, system_calls
 from hora.cli.verify.files.overlay import Overlay, ProtectionError
 from hora.cli.verify.files.ptrace import PATH_MAX, StoppedCall
 from hora.cli.verify.files.redirection import Arguments, Redirection
+from hora.cli.verify.files.writers import Writers
 
 _PR_SET_PTRACER = 0x59616D61
 # TRACESYSGOOD, TRACEFORK, TRACEVFORK, TRACECLONE, TRACEEXEC, TRACESECCOMP and EXITKILL
@@ -28,7 +29,8 @@ _EVENT_EXEC, _EVENT_SECCOMP, _EVENT_STOP = 4, 7, 128
 _RETURN_SIGNAL = signal.SIGTRAP | 0x80
 _OWN_TRACEES = 0x40000000 | 0x20000000  # __WALL | __WNOTHREAD
 _BUFFER_BYTES = 2 * PATH_MAX
-_ATTACH, _DONE = b"a", b"d"
+_RANK = struct.Struct("i")  # the request of a process
+_DONE = b"d"
 _CANNOT_TRACE = (
     "hora verify protects your files with ptrace and seccomp, which failed: {}. Run it without a "
     "debugger, and with kernel.yama.ptrace_scope at most 1. In a container, add the capability "
@@ -36,25 +38,25 @@ _CANNOT_TRACE = (
 )
 
 
-def attach(folder: Path) -> None:
-    """Makes the ``Tracer`` of a folder trace this process and its future children.
+def attach(folder: Path, rank: int) -> None:
+    """Makes the ``Tracer`` of a folder trace this process and its future children, as a rank.
 
     Raises:
         ProtectionError: The system does not permit that.
     """
     try:
-        _request_tracing(folder)
+        _request_tracing(folder, rank)
         seccomp.install()
     except OSError as error:
         raise ProtectionError(_CANNOT_TRACE.format(error.strerror)) from None
 
 
-def _request_tracing(folder: Path) -> None:
+def _request_tracing(folder: Path, rank: int) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(_address(folder))
         with suppress(OSError):  # only Yama needs and knows it
             ptrace.call_libc("prctl", _PR_SET_PTRACER, _peer(connection)[0], 0, 0, 0)
-        connection.sendall(_ATTACH)
+        connection.sendall(_RANK.pack(rank))
         if connection.recv(1) != _DONE:
             raise OSError(errno.EPERM, "the tracer has rejected the request")
 
@@ -79,6 +81,7 @@ class Tracer:
 
     Attributes:
         discarded: The bytes of the new files in each folder that has many of them.
+        shared_files: The ranks that have written each file, if there are several.
     """
 
     def __init__(self, folder: Path, kept: Sequence[str] = ()) -> None:
@@ -88,8 +91,10 @@ class Tracer:
                 f"{' or '.join(system_calls.MACHINES)}"
             )
         self.discarded: dict[str, int] = {}
+        self.shared_files: dict[str, list[int]] = {}
         self._overlay = Overlay(os.fspath(folder), kept)
-        self._redirection = Redirection(self._overlay)
+        self._writers = Writers(self._overlay)
+        self._redirection = Redirection(self._overlay, self._writers)
         self._lock = threading.Lock()  # guards the overlay and the following fields
         self._tracees: set[int] = set()
         self._has_ended = False
@@ -115,6 +120,7 @@ class Tracer:
             if kind is None and self._error is not None:
                 raise self._error
             if kind is None:
+                self.shared_files = self._writers.shared_files()
                 self.discarded = discarded.large_folders(self._overlay.new_files())
         finally:
             self._listener.close()
@@ -158,13 +164,14 @@ class Tracer:
                 connection.close()
 
     def _serve(self, connection: socket.socket) -> None:
+        request = b""
         with connection, suppress(ConnectionError):  # the process may have been killed
-            message = connection.recv(1)
-            if message == _ATTACH:
+            request = connection.recv(_RANK.size, socket.MSG_WAITALL)
+            if len(request) == _RANK.size:
                 self._seize(_peer(connection)[0])
-            connection.sendall(_DONE)
-        if message == _ATTACH:
-            self._trace()
+                connection.sendall(_DONE)
+        if len(request) == _RANK.size:
+            self._trace(*_RANK.unpack(request))
 
     def _seize(self, process: int) -> None:
         threads = []
@@ -185,7 +192,7 @@ class Tracer:
             if self._has_ended:
                 os.kill(thread, signal.SIGKILL)
 
-    def _trace(self) -> None:
+    def _trace(self, rank: int) -> None:
         """Handles the stops of this thread's tracees until all have exited."""
         tracees: dict[int, _Tracee] = {}
         while True:
@@ -198,7 +205,7 @@ class Tracer:
                 if os.WIFSTOPPED(status):
                     gone = 0
                     if thread not in tracees or status >> 16 == _EVENT_EXEC:
-                        tracees[thread] = _Tracee(thread, self._translate)
+                        tracees[thread] = _Tracee(thread, partial(self._translate, rank))
                         self._register(thread)
                     if status >> 16 == _EVENT_EXEC and (former := _former_id(thread)) != thread:
                         gone = former
@@ -208,10 +215,10 @@ class Tracer:
                 with self._lock:
                     self._tracees.discard(gone)
 
-    def _translate(self, call: StoppedCall) -> Arguments | int:
+    def _translate(self, rank: int, call: StoppedCall) -> Arguments | int:
         with self._lock:
             try:
-                return self._redirection.translate(call)
+                return self._redirection.translate(call, rank)
             except OSError as error:
                 return -(error.errno or errno.EIO)
 

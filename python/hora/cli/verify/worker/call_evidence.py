@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -12,8 +12,10 @@ import torch
 from torch import nn
 
 from hora.cli.verify import call_causes
+from hora.cli.verify.difference import Cause
 from hora.cli.verify.distances import tolerance_for
-from hora.cli.verify.records import CallDifference, TermGradient
+from hora.cli.verify.records import CallDifference, PaddingFault, TermGradient
+from hora.cli.verify.worker import padding
 from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.sketches import sketch
 from hora.cli.verify.worker.trials import Term, Trial, Trials
@@ -27,6 +29,7 @@ from hora.torch.parts.containers import Path, flatten, path_text
 _ROUNDING = 2e-6  # the relative distance that float32 explains
 _SMALLEST_VALUE = 1e-3  # a smaller result counts as this large, because it may be a cancellation
 _MIN_SHARE = 1 / 30  # of a distance; an experiment that leaves less of it has removed its cause
+_LARGEST_DISTANCE = 1e-2  # of parts that give the undivided results, if no distance is known
 _MAX_LEAVES = 8  # the arguments for which other dimensions are tried
 
 
@@ -38,36 +41,34 @@ def piece_rows(division: Division, piece: Piece) -> Sequence[int]:
 class Experiments:
     """Runs the function of one call on other rows and with other padding, in this process alone."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0917
         self,
+        function: str,
         trials: Trials,
         whole: Trial,
         options: Options,
         arguments: Arguments,
         division: Division,
     ) -> None:
-        self._trials, self._whole = trials, whole
+        self._function, self._trials, self._whole = function, trials, whole
         self._options, self._arguments, self._division = options, arguments, division
         self._total = division.part.total
-        self._padding = arguments.padding
+        self._leaves, self._padding = arguments.leaves, arguments.padding
 
-    def record(
-        self, session: Session, function: str, results: dict[Any, Any], *, has_other_draws: bool
-    ) -> None:
+    def record(self, session: Session, results: dict[Any, Any], *, has_other_draws: bool) -> None:
         """Records the result that differs most, unless the step already has a similar one."""
-        measured = []
-        for path, value in results.items():
-            if path in self._whole.results:
-                expected = self._whole.results[path]
-                measured.append((self._distance(path, expected, value, range(self._total)), path))
-                self._watch_padding(session, function, path, value)
+        measured = [
+            (self._distance(path, self._whole.results[path], value), path)
+            for path, value in results.items()
+            if path in self._whole.results
+        ]
         distance, path = max(measured, key=lambda each: each[0], default=(0.0, ()))
-        known = session.step.call_differences.get(function)
+        known = session.step.call_differences.get(self._function)
         if distance <= (_ROUNDING if known is None else 2 * known.distance):
             return
         tolerance = tolerance_for(has_16_bits=session.models.has_16_bits())
         name = path_text("result", path)
-        found = CallDifference(function, name, distance, tolerance, has_other_draws)
+        found = CallDifference(self._function, name, distance, tolerance, has_other_draws)
         expected, actual = self._whole.results[path], results[path]
         if isinstance(actual, ARRAYS) and isinstance(expected, ARRAYS):
             dim = dim_of("out_dims", self._options.out_dims, path)
@@ -75,37 +76,89 @@ class Experiments:
                 has_rows = -expected.ndim <= dim < expected.ndim
                 if not (has_rows and expected.shape[dim] == self._total):
                     found.shapes = tuple(expected.shape), tuple(actual.shape)
-                    session.hint = "\n\n{}. {}.".format(*call_causes.wrong_out_dim(found))
+                    session.hint = _hint(call_causes.wrong_out_dim(found))
         if again := self._trials.run(*self._whole.arguments):
-            distance = self._distance(path, expected, again.results.get(path), range(self._total))
+            distance = self._distance(path, expected, again.results.get(path))
             found.is_repeatable = distance <= min(found.distance, 1) * _MIN_SHARE + _ROUNDING
-        if found.is_repeatable and not (has_other_draws or found.shapes):
-            self._explain(found)
-        session.step.call_differences[function] = found
+        if found.is_repeatable and not found.shapes:
+            if has_other_draws:  # most models draw only in training
+                self._trials = self._trials.for_evaluation()
+                self._explain_padding(found)
+            else:
+                self._explain(found)
+        session.step.call_differences[self._function] = found
+
+    def explain_error(self) -> str:
+        """Returns the cause for which the function fails only on a part, as a hint, or ""."""
+        names = self._lists_of_rows(_LARGEST_DISTANCE)
+        return _hint(call_causes.whole_lists(names)) if names else ""
 
     def _explain(self, found: CallDifference) -> None:
-        division = self._division
-        found.has_unequal_samples = any(map(_has_unequal_samples, self._arguments.leaves))
+        found.has_unequal_samples = any(map(_has_unequal_samples, self._leaves))
         found.whole_terms = list(map(_gradient_of, self._whole.terms))
-        for piece in division.pieces if division.part.size else ():
-            rows = piece_rows(division, piece)
-            trial = self._run(rows, piece.widths)
+        for rows, widths in self._pieces():
+            trial = self._run(rows, widths)
             found.piece_terms.append(list(map(_gradient_of, trial.terms)) if trial else [])
-            if trial and piece.widths and (padded := self._run(rows, self._padding.widths)):
-                found.depends_on_padding |= self._depends_on_padding(found, padded, trial, rows)
-        if not found.depends_on_padding and (base := self._distance_of_halves({})) > _ROUNDING:
+        self._explain_padding(found)
+        if not found.padding and (base := self._distance_of_halves(self._leaves)) > _ROUNDING:
             limit = min(base, 1) * _MIN_SHARE
-            for dims in self._other_dims():
-                if self._distance_of_halves(dims) < limit:
-                    leaves = (x for x in self._arguments.leaves if x.path in dims)
-                    found.in_dims = {each.name: dims[each.path] for each in leaves}
+            found.whole_lists = self._lists_of_rows(limit)
+            for dims in () if found.whole_lists else self._other_dims():
+                leaves = [x._replace(dim=dims.get(x.path, x.dim)) for x in self._leaves]
+                if self._distance_of_halves(leaves) < limit:
+                    found.in_dims = {x.name: x.dim for x in leaves if x.path in dims}
                     return
+
+    def _explain_padding(self, found: CallDifference) -> None:
+        """Sets the mask whose removed positions change a result, and a mistake in ``padded``."""
+        for rows, widths in self._pieces():
+            if widths != self._padding.widths and (full := self._run(rows, self._padding.widths)):
+                differs = partial(self._differs_from, found, full, rows)
+                if differs(widths) is True:
+                    found.padding = self._padding_fault(differs, widths)
+                    if found.padding.cut or found.padding.omitted:
+                        return
+
+    def _padding_fault(
+        self, differs: Callable[..., bool | None], widths: tuple[int, ...]
+    ) -> PaddingFault:
+        masks, full = self._padding.masks, self._padding.widths
+        for mask, width in zip(masks, widths, strict=True):
+            for leaf in self._leaves if width < mask.width else ():
+                changed = padding.without_cut_data(leaf, mask, width)
+                if changed is not None and differs(full, [changed]):
+                    return PaddingFault(mask.name, cut=leaf.name)
+        for trimmed in padding.trimmed_alike(self._leaves, self._padding, widths):
+            if differs(widths, trimmed) is False:
+                return PaddingFault("", omitted=tuple(each.name for each in trimmed))
+        for index, mask in enumerate(masks if len(masks) > 1 else ()):
+            if differs((*full[:index], widths[index], *full[index + 1 :])):
+                return PaddingFault(mask.name)
+        return PaddingFault("")
+
+    def _lists_of_rows(self, limit: float) -> list[str]:
+        """Returns the lists whose division lets two parts give the undivided results."""
+        lists = _lists_with_length(self._leaves, self._total)
+        for chosen in [[each] for each in lists[:_MAX_LEAVES]] + [lists] * (len(lists) > 1):
+            paths = {each.path for each in chosen}
+            others = [x for x in self._leaves if not {x.path, x.path[:-1]} & paths]
+            if self._distance_of_halves(others + chosen) < limit:
+                return [each.name for each in chosen]
+        return []
 
     # --- the runs --------------------------------------------------------------------------------
 
-    def _run(self, rows: Sequence[int], widths: tuple[int, ...]) -> Trial | None:
-        """Runs the function on these rows of each argument."""
-        return self._run_with(self._arguments.leaves, rows, widths, self._total)
+    def _pieces(self) -> list[tuple[Sequence[int], tuple[int, ...]]]:
+        """Returns the rows and the widths of each piece of this rank."""
+        pieces = self._division.pieces if self._division.part.size else []
+        return [(piece_rows(self._division, each), each.widths) for each in pieces]
+
+    def _run(
+        self, rows: Sequence[int], widths: tuple[int, ...], changed: Sequence[Leaf] = ()
+    ) -> Trial | None:
+        """Runs the function on these rows of each argument, of which some may be changed."""
+        by_path = {each.path: each for each in (*self._leaves, *changed)}
+        return self._run_with(list(by_path.values()), rows, widths, self._total)
 
     def _run_with(
         self, leaves: Sequence[Leaf], rows: Sequence[int], widths: tuple[int, ...], total: int
@@ -118,7 +171,7 @@ class Experiments:
 
     def _other_dims(self) -> Iterator[dict[Path, int | None]]:
         """Yields other values of ``in_dims``: first for one argument, and then for all."""
-        leaves = [x for x in self._arguments.leaves if x.dim is not None]
+        leaves = [x for x in self._leaves if x.dim is not None]
         arrays = [each for each in leaves if isinstance(each.value, ARRAYS)]
         for leaf in arrays[:_MAX_LEAVES] if len(leaves) > 1 else ():
             dims = [i for i, size in enumerate(leaf.value.shape) if size == self._total]
@@ -127,9 +180,8 @@ class Experiments:
             if others := {x.path: dim for x in arrays if dim != x.dim and dim < x.value.ndim}:
                 yield dict(others)
 
-    def _distance_of_halves(self, dims: dict[Path, int | None]) -> float:
-        """Returns how much the results change if two parts divide the arguments in ``dims``."""
-        leaves = [x._replace(dim=dims.get(x.path, x.dim)) for x in self._arguments.leaves]
+    def _distance_of_halves(self, leaves: Sequence[Leaf]) -> float:
+        """Returns how much the results change if two parts divide these arguments."""
         total, *others = {each.rows for each in leaves if each.dim is not None}
         if others or total < 2:
             return math.inf
@@ -154,59 +206,60 @@ class Experiments:
 
     # --- the distances ---------------------------------------------------------------------------
 
-    def _depends_on_padding(
-        self, found: CallDifference, padded: Trial, trimmed: Trial, rows: Sequence[int]
-    ) -> bool:
-        """Compares two runs on the same rows. A loss changes much less than its gradient."""
-        terms = list(zip(padded.terms, trimmed.terms, strict=False))
+    def _differs_from(
+        self,
+        found: CallDifference,
+        full: Trial,
+        rows: Sequence[int],
+        widths: tuple[int, ...],
+        changed: Sequence[Leaf] = (),
+    ) -> bool | None:
+        """Compares a further run with ``full``, which has the same rows with all their padding.
+
+        Returns None if that run fails, or draws other numbers. A loss changes much less than its
+        gradient.
+        """
+        other = self._run(rows, widths, changed)
+        if other is None or (found.has_other_draws and not other.has_draws_of(full)):
+            return None
+        terms = list(zip(full.terms, other.terms, strict=False))
         distances = [_distance(first.value, second.value) for first, second in terms]
-        for path, value in trimmed.results.items():
-            distances.append(self._distance(path, padded.results.get(path), value, rows))
-        limit = max(min(found.distance, 1) * _MIN_SHARE, found.tolerance / 10)
+        for path, value in other.results.items():
+            distances.append(self._distance(path, full.results.get(path), value, rows))
+        size = 0 if found.has_other_draws else min(found.distance, 1)
+        limit = max(size * _MIN_SHARE, found.tolerance / 10)
         gradients = ([_gradient_of(each).gradient for each in pair] for pair in terms)
         return any(limit < each < math.inf for each in distances) or any(
             _distance(*pair) > found.tolerance for pair in gradients
         )
 
-    def _distance(self, path: Path, expected: Any, actual: Any, rows: Sequence[int]) -> float:
-        """Compares two values of a result, except for their padded positions."""
+    def _distance(
+        self, path: Path, expected: Any, actual: Any, rows: Sequence[int] | None = None
+    ) -> float:
+        """Compares two values of a result, except for the padded positions of ``expected``."""
         if isinstance(expected, Samples) and isinstance(actual, Samples):
             pairs = zip(flatten(expected), flatten(actual), strict=False)
             return max((_distance(x, y) for (_, x), (_, y) in pairs), default=0.0)
-        if isinstance(expected, ARRAYS) and (positions := self._real_positions(path, expected)):
-            dims, real = positions
-            if not isinstance(actual, ARRAYS) or actual.ndim != expected.ndim:
-                return _distance(expected, actual)
-            real = real[list(rows), : actual.shape[dims[1]]]
-            both = [torch.as_tensor(x).movedim(dims, (0, 1)) for x in (expected, actual)]
-            if all(len(x) == len(real) and x.shape[1] >= real.shape[1] for x in both):
-                expected, actual = (x[:, : real.shape[1]][real.to(x.device)] for x in both)
+        real = padding.real_elements(self._options, self._padding, path, expected, rows)
+        if real is not None and isinstance(actual, ARRAYS) and actual.ndim == expected.ndim:
+            kept = tuple(map(slice, actual.shape))
+            if expected[kept].shape == actual.shape:
+                real, both = real.expand(expected.shape)[kept], (expected[kept], actual)
+                expected, actual = (x[real.to(x.device)] for x in map(torch.as_tensor, both))
         return _distance(expected, actual)
 
-    def _real_positions(
-        self, path: Path, value: Any
-    ) -> tuple[tuple[int, int], torch.Tensor] | None:
-        """Returns the dimensions of a padded result's rows and positions, and the real ones."""
-        if not isinstance(value, ARRAYS) or value.ndim < 2:
-            return None
-        if (dim := dim_of("out_dims", self._options.out_dims, path)) is None:
-            return None
-        found = self._padding.real_positions_of_result(path, dim % value.ndim, value.shape)
-        return next((((dim, position_dim), real) for position_dim, real in found.items()), None)
 
-    def _watch_padding(self, session: Session, function: str, path: Path, value: Any) -> None:
-        """Records a result if a gradient reaches its padded positions."""
-        positions = self._real_positions(path, value)
-        if positions and getattr(value, "requires_grad", False):
-            name = f"{path_text('result', path)} of {function}"
-            value.register_hook(partial(_check_gradient, session, name, *positions))
+def _hint(cause: Cause) -> str:
+    return f"\n\n{cause.text}. {cause.remedy}."
 
 
-def _check_gradient(
-    session: Session, name: str, dims: tuple[int, int], real: torch.Tensor, gradient: Any
-) -> None:
-    if gradient is not None and gradient.movedim(dims, (0, 1))[~real.to(gradient.device)].any():
-        session.step.used_padding.add(name)
+def _lists_with_length(leaves: Sequence[Leaf], length: int) -> list[Leaf]:
+    """Returns the lists and tuples of undivided items that have a length, as ``Samples``."""
+    lists = {x.path: list(x.value) for x in leaves if type(x.value) in (list, tuple)}
+    for leaf in leaves:  # a call takes apart a short list of other items, such as NumPy's numbers
+        if leaf.dim is None and len(leaf.path) > 1 and leaf.path[-1].key == leaf.path[-1].position:
+            lists.setdefault(leaf.path[:-1], []).append(leaf.value)
+    return [Leaf(path, Samples(items), 0) for path, items in lists.items() if len(items) == length]
 
 
 def _distance(expected: Any, actual: Any) -> float:

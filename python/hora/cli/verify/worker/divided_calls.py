@@ -6,22 +6,33 @@ those numbers, and the script continues with the generators that the undivided f
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
+import torch
+
 from hora import runtime
+from hora.cli.verify.records import SharedGenerator, Surplus
+from hora.cli.verify.worker import padding, shared_noise
 from hora.cli.verify.worker.call_evidence import Experiments, piece_rows
 from hora.cli.verify.worker.replay import Replay
 from hora.cli.verify.worker.seeds import created_generators
 from hora.cli.verify.worker.session import Session
+from hora.cli.verify.worker.sketches import byte_count
 from hora.cli.verify.worker.trials import GeneratorStates, Trials, results_of
+from hora.errors import HoraError, UsageError
 from hora.torch.divided.arguments import Arguments
 from hora.torch.divided.call import Call
 from hora.torch.divided.division import Division
+from hora.torch.divided.leaves import has_leaves
 from hora.torch.divided.observer import Definition, PieceArguments
-from hora.torch.divided.options import Options
+from hora.torch.divided.options import dim_of
 from hora.torch.divided.scope import enclosing_span
 from hora.torch.divided.tracing import is_recorded
+from hora.torch.generators import generator_of
+from hora.torch.parts.containers import flatten
 
 
 def install(session: Session) -> None:
@@ -36,30 +47,29 @@ class _Calls:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._check: _Check | None = None  # of the running call
-        self._created: dict[str, list[Any]] = {}  # the generators at each function's first call
 
     def wrap(
         self, shared: Definition, function: Callable[..., Any], divided: Callable[..., Any]
     ) -> Callable[..., Any]:
-        session, name, options = self._session, shared.name.partition(".")[2], shared.options
+        session = self._session
         session.uses_data_parallel = True
+        created = functools.cache(created_generators)  # those at the function's first call
 
         def checked(*args: Any, **kwargs: Any) -> Any:
-            if session.trial is not None or session.task.size == 1:
+            if session.trial is not None:
                 return function(*args, **kwargs)
-            is_divided = runtime.is_initialized() and enclosing_span() is None
-            if not is_divided or session.has_ended or is_recorded(shared.history):
+            if session.task.size == 1:
+                return _run_undivided(session, shared, function, (args, kwargs))
+            if not runtime.is_initialized() or enclosing_span() is not None or session.has_ended:
                 return divided(*args, **kwargs)
-            if name not in self._created:
-                self._created[name] = created_generators()
-            self._check = check = _Check(session, function, self._created[name], args, kwargs)
-            try:
-                result = divided(*args, **kwargs)
-                check.compare(name, options, result)
-            finally:
-                self._check = session.replay = None
-                check.after.restore()
-            return result
+            with session.computation.divided_call():
+                check = _Check(session, shared, function, created(), (args, kwargs))
+                self._check = check
+                try:
+                    return check.run(divided)
+                finally:
+                    self._check = session.replay = None
+                    check.after.restore()
 
         return checked
 
@@ -68,12 +78,31 @@ class _Calls:
     ) -> Iterable[PieceArguments]:
         if self._check is None:
             return pieces
-        self._check.divided = arguments, division
-        return self._check.with_replays(pieces)
+        return self._check.with_replays(arguments, division, pieces)
 
     def undivided_total(self, call: str, value: Any, count: Any) -> Any:
         trial = self._session.trial
         return value if trial is None else trial.combine(call, value, count)
+
+
+def _name_of(shared: Definition) -> str:
+    return shared.name.partition(".")[2]
+
+
+def _run_undivided(
+    session: Session, shared: Definition, function: Callable[..., Any], given: tuple[Any, Any]
+) -> Any:
+    """Records the use of a result's padding, which a fill value can hide in a divided call."""
+    args, kwargs = given
+    found = None
+    if shared.options.padded_results and torch.is_grad_enabled():
+        with suppress(UsageError):  # the run on several ranks reports it
+            arguments = Arguments(shared.options, shared.signature, args, kwargs)
+            found = arguments.read_masks(arguments.count_rows())
+    result = function(*args, **kwargs)
+    if found is not None:
+        padding.watch_results(session, _name_of(shared), shared.options, found, results_of(result))
+    return result
 
 
 class _Check:
@@ -81,48 +110,87 @@ class _Check:
 
     Attributes:
         after: The generators after the undivided function.
-        divided: The arguments and the division of the call, once it has them.
     """
 
     def __init__(
         self,
         session: Session,
+        shared: Definition,
         function: Callable[..., Any],
         created: list[Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
+        given: tuple[Any, Any],
     ) -> None:
-        self._session = session
-        self._trials = Trials(session, function, created)
-        self._whole = self._trials.run(args, kwargs)
+        self._session, self._function, self._given = session, function, given
+        self._name, self._options = _name_of(shared), shared.options
+        values = (each for _, each in flatten(given, has_leaves))
+        self._generators = created + [each for each in values if generator_of(each) is not None]
+        self._trials = Trials(session, function, self._generators)
+        with session.computation.whole_function():
+            self._whole = self._trials.run(*given)
+        self.after = GeneratorStates(self._generators)
+        self._divided: tuple[Arguments, Division] | None = None
         self._has_other_draws = False
-        self.after = GeneratorStates(created)
-        self.divided: tuple[Arguments, Division] | None = None
+        self._of_rows: list[Any] = []  # the generators from which a piece has drawn for its rows
 
-    def with_replays(self, pieces: list[PieceArguments]) -> Iterator[PieceArguments]:
+    def run(self, divided: Callable[..., Any]) -> Any:
+        """Makes the divided call, and records how it differs from the undivided function."""
+        session = self._session
+        try:
+            result = divided(*self._given[0], **self._given[1])
+        except Exception as error:
+            if not isinstance(error, HoraError) and (experiments := self._experiments()):
+                session.hint = experiments.explain_error()
+            raise
+        assert self._divided is not None
+        arguments, division = self._divided
+        session.step.largest_call = max(session.step.largest_call, division.part.total)
+        if experiments := self._experiments():
+            results = results_of(result)
+            padding.watch_results(session, self._name, self._options, arguments.padding, results)
+            experiments.record(session, results, has_other_draws=self._has_other_draws)
+            self._record_shared_generators(arguments)
+            if torch.is_grad_enabled():
+                out_dims = self._options.out_dims
+                rows = [x for path, x in results.items() if dim_of("", out_dims, path) is not None]
+                session.step.whole_bytes[Surplus.RESULTS] += byte_count(rows)
+        return result
+
+    def with_replays(
+        self, arguments: Arguments, division: Division, pieces: list[PieceArguments]
+    ) -> Iterator[PieceArguments]:
         """Yields the arguments of each piece, after it has prepared the piece's random numbers."""
-        assert self.divided is not None
-        division = self.divided[1]
-        for piece, arguments in zip(division.pieces, pieces, strict=True):
+        self._divided, whole, part = (arguments, division), self._whole, division.part
+        for piece, own in zip(division.pieces, pieces, strict=True):
             self._trials.generators.restore()
             replay = None
-            if self._whole is not None and division.part.total:
-                replay = Replay(
-                    self._whole.replay, piece_rows(division, piece), division.part.total
-                )
+            if whole is not None and part.total:
+                replay = Replay(whole.replay, piece_rows(division, piece), part.total)
             self._session.replay = replay
-            yield arguments
+            yield own
             self._session.replay = None
-            has_missed = replay is not None and replay.has_missed
+            has_missed = replay is not None and bool(replay.missed)
             self._has_other_draws |= has_missed or not self.after.are_current()
+            if whole is not None and replay is not None and 0 < part.size < part.total:
+                self._of_rows += shared_noise.torch_generators_of_rows(whole.replay, replay)
+                used = self._trials.generators.advanced()
+                self._of_rows += (each for each in self.after.advanced() if each in used)
 
-    def compare(self, name: str, options: Options, result: Any) -> None:
-        """Records how the result of the divided call differs from the undivided one."""
-        assert self.divided is not None
-        session, (arguments, division) = self._session, self.divided
-        session.step.largest_call = max(session.step.largest_call, division.part.total)
-        if self._whole is not None and division.part.total:
-            experiments = Experiments(self._trials, self._whole, options, arguments, division)
-            experiments.record(
-                session, name, results_of(result), has_other_draws=self._has_other_draws
-            )
+    def _experiments(self) -> Experiments | None:
+        if self._whole is None or self._divided is None or not self._divided[1].part.total:
+            return None
+        return Experiments(self._name, self._trials, self._whole, self._options, *self._divided)
+
+    def _record_shared_generators(self, arguments: Arguments) -> None:
+        session = self._session
+        for generator in {shared_noise.identity(x): x for x in self._of_rows}.values():
+            if shared_noise.is_own(generator, arguments.leaves, self._options.in_dims):
+                continue
+            if isinstance(generator, torch.Generator):
+                seed = generator.initial_seed()
+            elif self._name in session.step.call_differences:  # no piece repeats these numbers
+                self._trials.generators.restore()
+                seed = session.generators.own_state(generator)
+            else:
+                continue
+            name = shared_noise.describe(generator, self._function, session)
+            session.step.shared_generators.add(SharedGenerator(self._name, name, seed))

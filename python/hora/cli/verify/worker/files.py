@@ -11,6 +11,6 @@ from hora.cli.verify.worker.session import Session
 def install(session: Session) -> None:
     """Starts the tracing, or ends the process."""
     try:
-        tracer.attach(session.folder)
+        tracer.attach(session.folder, session.rank)
     except ProtectionError as error:
         session.end(Reason.FAILURE, f"{error}.")

@@ -13,9 +13,9 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
-from hora.cli.verify.records import Batch, Draw, Stage
+from hora.cli.verify.records import Batch, Draw, Stage, Surplus
 from hora.cli.verify.worker.session import Session, patch
-from hora.cli.verify.worker.sketches import checksum
+from hora.cli.verify.worker.sketches import byte_count, checksum
 from hora.data.dataset_digest import dataset_length
 from hora.torch.loader.passes import Pass
 from hora.torch.parts.part import divide
@@ -74,7 +74,7 @@ class _Loading:
         batch = self._describe(fetcher, keys)
         if not fetcher.auto_collation:  # the dataset loads a whole batch, which is part of the step
             self._start_batch(batch)
-            return self._measured(fetcher.collate_fn(dataset[keys]))
+            return self._measured(fetcher.collate_fn(dataset[keys]), Surplus.UNINDEXED)
         with session.suspended(), self.generators.seeded():
             separate = self._load_separately(dataset, keys)
             together, is_random = self._load_together(dataset, keys)
@@ -95,6 +95,7 @@ class _Loading:
         with self.session.suspended(), self.generators.seeded("stream", self._streamed_batches):
             batch = original(fetcher, keys)
         self._start_batch(self._describe(fetcher, keys))
+        self._count_bytes(Surplus.UNINDEXED, batch)
         return batch
 
     def _describe(self, fetcher: Any, keys: Any) -> Batch:
@@ -137,7 +138,12 @@ class _Loading:
     def _start_batch(self, batch: Batch) -> None:
         self.session.start_batch(batch, is_recorded=self._is_for_training)
 
-    def _measured(self, collated: Any) -> Any:
+    def _count_bytes(self, kind: Surplus, batch: Any) -> None:
+        if self._is_for_training and not self.session.is_suspended:
+            self.session.step.whole_bytes[kind] += byte_count(batch)
+
+    def _measured(self, collated: Any, kind: Surplus = Surplus.LOADED) -> Any:
+        self._count_bytes(kind, collated)
         if self._is_for_training and not self.session.is_suspended:
             self.session.measure(Stage.BATCH, collated)
         return collated

@@ -24,6 +24,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hora.cli.verify.records import Draw, Reason
 from hora.cli.verify.worker.random_operators import Arguments, Rule, rule_for
+from hora.cli.verify.worker.replay import Source
 from hora.cli.verify.worker.session import Session, patch
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples are evenly distributed modulo 1
@@ -45,7 +46,7 @@ def install(session: Session) -> None:
 
 
 class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """The mode that replaces the results of PyTorch's random operations."""
+    """The mode that replaces the results of PyTorch's random operations, and counts the others."""
 
     supports_higher_order_operators = True
 
@@ -60,11 +61,21 @@ class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
     ) -> Any:
         session, kwargs = self._session, kwargs or {}
         is_higher_order = isinstance(function, torch._ops.HigherOrderOperator)
-        if session.task.keeps_noise or is_higher_order or (rule := rule_for(function)) is None:
+        if session.task.keeps_noise or is_higher_order:
             return function(*args, **kwargs)
-        if rule.is_composite:
+        rule = rule_for(function)
+        if rule is not None and rule.is_composite:
             with self:
                 return function.decompose(*args, **kwargs)
+        result = (
+            function(*args, **kwargs) if rule is None else self._run(rule, function, args, kwargs)
+        )
+        if session.task.size > 1 and not session.is_suspended:
+            session.computation.count(function.overloadpacket.__name__, args, result)
+        return result
+
+    def _run(self, rule: Rule, function: Any, args: Sequence[Any], kwargs: Any) -> Any:
+        session = self._session
         arguments = rule.defaults | dict(zip(rule.parameters, args, strict=False)) | kwargs
 
         def run(**changes: Any) -> Any:
@@ -78,7 +89,14 @@ class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
                 return run(**changes)
         if session.is_suspended:  # only the global generator has the seed of the sample
             return run(generator=None) if arguments.get("generator") else run()
-        return self._draw(rule, arguments, run)
+        result = self._draw(rule, arguments, run)
+        generator, first = (
+            arguments.get("generator"),
+            result[0] if type(result) is tuple else result,
+        )
+        if session.replay is not None and generator is not None:
+            session.replay.sources.append(Source(generator, generator.initial_seed(), first.shape))
+        return result
 
     def _draw(self, rule: Rule, arguments: Arguments, run: Callable[[], Any]) -> Any:
         session, name = self._session, rule.name

@@ -4,6 +4,8 @@ tools/check_layers.py reads this list together with that of ``hora.torch_patches
 """
 
 NAMES = [
+    "torch.Generator._cdata",
+    "torch.Tensor._base",
     "torch._ops.HigherOrderOperator",
     "torch._ops.OpOverload()._schema",
     "torch.utils._pytree.tree_map",

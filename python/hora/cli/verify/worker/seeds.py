@@ -30,11 +30,19 @@ class Generators:
     def __init__(self, *, keeps_seeds: bool) -> None:
         self._keeps_seeds = keeps_seeds
         self._created: list[Any] = []
+        self._own_states: dict[int, int] = {}  # of those, by their ID, before the first seed
         self._states: set[Draw] = set()  # at the latest mark
 
     def search(self) -> None:
         """Finds the generators that exist now, such as those of an augmentation library."""
-        self._created = created_generators()
+        created = created_generators()
+        self._own_states = {id(each): self.own_state(each) for each in created}
+        self._created = created
+
+    def own_state(self, generator: Any) -> int:
+        """Returns a checksum of a generator's state, as it was before ``seed`` changed it."""
+        known = self._own_states.get(id(generator))
+        return crc32(pickle.dumps(_state_of(generator))) if known is None else known
 
     def seed(self, *key: object) -> None:
         """Gives all generators on the CPU a seed that depends only on ``key``."""

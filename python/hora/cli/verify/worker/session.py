@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import atexit
+import gc
+import io
 import os
+import stat
 import sys
 import time
 from collections import Counter, deque
@@ -16,6 +19,7 @@ from typing import Any, NoReturn
 from hora.cli.verify import records
 from hora.cli.verify.jobs import Task
 from hora.cli.verify.records import Batch, End, Reason, Site, Stage, Step
+from hora.cli.verify.worker.computation import ComputationCounter
 from hora.cli.verify.worker.models import Models
 from hora.cli.verify.worker.replay import Replay
 from hora.cli.verify.worker.seeds import Generators
@@ -40,6 +44,7 @@ class Session:
         trial: The ``Trial``, while the worker itself runs such a function.
         replay: The random numbers of such a function, while it runs.
         has_ended: The process is running its exit handlers.
+        computation: The multiplications of the models.
         hint: The likely cause if the script raises now.
     """
 
@@ -61,6 +66,7 @@ class Session:
         self.trial: Any = None
         self.replay: Replay | None = None
         self.has_ended = False
+        self.computation = ComputationCounter()
         self.hint = ""
         self._measured: Counter[tuple[Stage, str]] = Counter()  # in this step
         self._pid = os.getpid()
@@ -118,12 +124,23 @@ class Session:
         """
         if os.getpid() == self._pid and not self.has_ended:  # not in a child of the script
             self.has_ended = self.is_suspended = True
+            records.append(self.folder, self.rank, self.computation.summary())
             records.append(self.folder, self.rank, End(reason, detail, time.monotonic_ns()))
             atexit._run_exitfuncs()  # shuts hora down, and deletes the script's temporary files
+            _flush_files()
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):  # the script may have closed or replaced it
                 stream.flush()
         os._exit(int(reason is Reason.FAILURE))
+
+
+def _flush_files() -> None:
+    """Completes the regular files that are still open, as the exit of the interpreter does."""
+    for each in gc.get_objects():
+        if type(each) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with suppress(OSError, ValueError, AttributeError):
+                if stat.S_ISREG(os.fstat(each.fileno()).st_mode):
+                    each.flush()
 
 
 def patch(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:

@@ -11,6 +11,7 @@ import numpy
 import torch
 
 from hora.cli.verify.records import Measurement, Sketch
+from hora.torch.parts.containers import flatten
 
 # The error of an estimated norm is about 1 / sqrt(2 * width), or 6%. The width is prime, so that
 # it does not divide the row length of a matrix.
@@ -68,6 +69,16 @@ def named_tensors(value: Any, name: str = "") -> Iterator[tuple[str, torch.Tenso
     elif isinstance(value, list | tuple):
         for index, item in enumerate(value[:_MAX_ITEMS]):
             yield from named_tensors(item, f"{name}[{index}]")
+
+
+def byte_count(value: Any) -> int:
+    """Returns the size of the dense tensors and arrays in a nested value, except single numbers."""
+    total = 0
+    for _, each in flatten(value):
+        is_tensor = isinstance(each, torch.Tensor) and each.layout is torch.strided
+        if (is_tensor or isinstance(each, numpy.ndarray)) and each.ndim:
+            total += each.numel() * each.element_size() if is_tensor else each.nbytes
+    return total
 
 
 def measure(tensor: torch.Tensor) -> Measurement | None:

@@ -18,7 +18,7 @@ from torch.optim.optimizer import (
 from hora.cli.verify.records import MANUAL, Reason, Sketch, Stage, Summary
 from hora.cli.verify.worker.parameters import perturb
 from hora.cli.verify.worker.session import Session, patch
-from hora.cli.verify.worker.sketches import checksum, named_tensors, sketch
+from hora.cli.verify.worker.sketches import byte_count, checksum, named_tensors, sketch
 
 # The numbers of backward passes without a step after which the run ends.
 _MAX_PASSES = 2000
@@ -193,6 +193,9 @@ class _Recorder:
             }
 
     def _record_gradients(self, parameters: list[torch.Tensor], scale: float = 1.0) -> None:
+        gradients = (each.grad for each in parameters if each.grad is not None)
+        values = [x.coalesce().values() if x.is_sparse else x for x in gradients]
+        self._session.step.gradient_bytes = byte_count(values)
         self._session.step.gradients = [
             Summary(
                 name, tuple(each.shape), None if each.grad is None else sketch(each.grad) / scale

@@ -18,6 +18,7 @@ from hora.cli.verify.worker.session import Session
 from hora.torch.divided.leaves import has_leaves
 from hora.torch.generators import (
     GLOBAL_GENERATORS,
+    States,
     current_gpu_generator,
     generator_of,
     get_states,
@@ -44,6 +45,7 @@ class Trial:
         results: The leaves of its result.
         terms: Those of its calls of ``batch_mean`` and ``batch_sum``.
         replay: Its random numbers.
+        states: Those of the generators at its end.
     """
 
     def __init__(
@@ -53,7 +55,13 @@ class Trial:
         self.results: dict[Path, Any] = {}
         self.terms: list[Term] = []
         self.replay = replay
+        self.states: States = {}
         self._whole = whole
+
+    def has_draws_of(self, other: Trial) -> bool:
+        """Returns whether two runs on the same rows have certainly used the same numbers."""
+        is_equal = self.replay.missed == other.replay.missed
+        return is_equal and self.states == other.states
 
     def combine(self, call: str, value: Any, count: Any) -> Any:
         """Records the terms. Returns the total of the whole batch, as a constant."""
@@ -72,7 +80,8 @@ class GeneratorStates:
     """The current states of the global generators and of ``created``."""
 
     def __init__(self, created: Sequence[Any]) -> None:
-        own = {str(index): generator_of(each) for index, each in enumerate(created)}
+        self._created = {str(index): each for index, each in enumerate(created)}
+        own = {name: generator_of(each) for name, each in self._created.items()}
         self._generators = GLOBAL_GENERATORS | current_gpu_generator()
         self._generators |= {name: each for name, each in own.items() if each is not None}
         self._states = get_states(self._generators)
@@ -83,8 +92,19 @@ class GeneratorStates:
 
     def are_current(self) -> bool:
         """Returns whether the generators of ``random`` and NumPy have these states now."""
-        names = self._states.keys() - {"torch", "cuda"}
-        return all(self._generators[each].get_state() == self._states[each] for each in names)
+        return not (self._has_changed("random") or self._has_changed("numpy") or self.advanced())
+
+    def current(self) -> States:
+        """Returns the states that the generators have now."""
+        return get_states(self._generators)
+
+    def advanced(self) -> list[Any]:
+        """Returns the created generators of ``random`` and NumPy that have other states now."""
+        others = (x for x in self._created.items() if not isinstance(x[1], torch.Generator))
+        return [each for name, each in others if self._has_changed(name)]
+
+    def _has_changed(self, name: str) -> bool:
+        return bool(self._generators[name].get_state() != self._states[name])
 
 
 class Trials:
@@ -102,6 +122,12 @@ class Trials:
         self._function = function
         modules = [x for x in session.models.modules() if not isinstance(x, LazyModuleMixin)]
         self._attributes = _copied({each: vars(each) for each in modules})
+
+    def for_evaluation(self) -> Trials:
+        """Returns a copy in whose runs no module is in training mode."""
+        result = copy.copy(self)
+        result._attributes = {x: y | {"training": False} for x, y in self._attributes.items()}
+        return result
 
     def run(
         self,
@@ -124,6 +150,7 @@ class Trials:
             hooks = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x)
             with self._running(trial), hooks:
                 trial.results = results_of(self._function(*args, **kwargs))
+            trial.states = self.generators.current()
         except Exception:  # the divided call reports an error of the script
             return None
         return trial
