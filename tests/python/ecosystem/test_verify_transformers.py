@@ -1,4 +1,4 @@
-"""``hora verify`` on a script that saves a model of Transformers."""
+"""``hora verify`` on scripts with small models of Transformers that have random weights."""
 
 from __future__ import annotations
 
@@ -44,3 +44,92 @@ def test_save_pretrained_leaves_its_folder_unchanged(tmp_path, monkeypatch, caps
     assert main(["verify", "-np", "2", "train.py"]) == 0
     assert "agree in 3 steps" in capsys.readouterr().out
     assert contents() == before
+
+
+MASKED = """\
+import torch
+import hora.torch as hvd
+import transformers as tf
+hvd.init()
+hvd.set_seed(0)
+sizes = dict(vocab_size=20, hidden_size=16, intermediate_size=16, num_hidden_layers=1,
+             num_attention_heads=2)
+def mask_of(lengths, width):
+    return (torch.arange(width) < torch.tensor(lengths)[:, None]).long()
+mask = mask_of([3, 40, 2, 9, 5, 4, 30, 7], 48)
+batch = dict(input_ids=torch.randint(2, 20, mask.shape) * mask, attention_mask=mask)
+options = dict(mask="attention_mask", padded=["input_ids"])
+count = lambda batch: len(batch["attention_mask"])
+{}
+optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+@hvd.data_parallel(**options)
+def compute_loss(batch):
+    return hvd.batch_mean(model(**batch).loss, count(batch))
+for step in range(2):
+    optimizer.zero_grad()
+    (compute_loss(batch) if "loss" not in globals() else loss()).backward()
+    optimizer.step()
+"""
+SQUAD = """\
+model = tf.BertForQuestionAnswering(tf.BertConfig(**sizes))
+answers = dict(start_positions=torch.zeros(8).long(), end_positions=torch.ones(8).long())
+"""
+SQUAD_OUTSIDE = """\
+encode = hvd.data_parallel(model, **options, padded_results={...: {"fill": -torch.inf}})
+def loss():
+    logits = encode(**batch).start_logits
+    return torch.nn.functional.cross_entropy(logits, answers["start_positions"])
+"""
+SPEECH = """\
+config = tf.Wav2Vec2Config(**sizes, conv_dim=[8, 8], conv_stride=[5, 4], conv_kernel=[10, 4],
+                           num_conv_pos_embeddings=4, num_conv_pos_embedding_groups=2, {})
+model = tf.Wav2Vec2ForSequenceClassification(config)
+mask = mask_of([500, 3000, 600, 900, 700, 400, 2400, 800], 3200)
+batch = dict(input_values=torch.randn(mask.shape) * mask, attention_mask=mask,
+             labels=torch.arange(8) % 2)
+options = dict(mask="attention_mask", padded=["input_values"], stride=20)
+"""
+EXPERTS = """\
+config = tf.MixtralConfig(**sizes, num_key_value_heads=2, num_local_experts=4,
+                          output_router_logits=True)
+model = tf.MixtralForCausalLM(config)
+batch["labels"] = batch["input_ids"].where(mask.bool(), -100)
+options["padded"] += ["labels"]
+count = lambda batch: (batch["labels"][:, 1:] != -100).sum()
+"""
+TRANSLATION = """\
+config = tf.T5Config(vocab_size=20, d_model=16, d_kv=8, d_ff=16, num_layers=1, num_heads=2,
+                     decoder_start_token_id=0)
+model = tf.T5ForConditionalGeneration(config)
+batch["labels"] = batch["input_ids"].roll(1, 0).where(mask.roll(1, 0).bool(), {})
+count = lambda batch: (batch["labels"] != -100).sum()
+"""
+OWN_MASK = """\
+options = dict(mask=["attention_mask", lambda batch: batch["labels"] != -100],
+               padded=[["input_ids"], ["labels"]])
+"""
+LAYER_NORM = 'feat_extract_norm="layer", do_stable_layer_norm=True, apply_spec_augment=False'
+# Each case has the exit status, and a part of the output.
+CASES = {
+    "SQuAD": (SQUAD + "batch |= answers", 1, "The function depends on the padding"),
+    "SQuAD with a fill value": (SQUAD + SQUAD_OUTSIDE, 1, "The loss depends on the padding"),
+    "group normalization": (SPEECH.format(""), 1, "The function depends on the padding"),
+    "layer normalization": (SPEECH.format(LAYER_NORM), 0, "agree in 2 steps"),
+    "mixture of experts": (EXPERTS, 1, "The rows interact"),
+    "labels in the padded of the source": (
+        TRANSLATION.format(0) + 'options["padded"] += ["labels"]',
+        1,
+        "padded names batch['labels'], which has data beyond the lengths",
+    ),
+    "labels with their own mask": (TRANSLATION.format(-100) + OWN_MASK, 0, "agree in 2 steps"),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_model_with_a_mask_gets_its_verdict_and_its_cause(tmp_path, monkeypatch, capsys, name):
+    definitions, expected, part = CASES[name]
+    (tmp_path / "train.py").write_text(MASKED.format(definitions))
+    monkeypatch.chdir(tmp_path)
+    status = main(["verify", "-np", "2", "train.py"])
+    output = " ".join(capsys.readouterr().out.split())
+    assert status == expected and part in output, output

@@ -13,9 +13,41 @@ from hora.cli.verify import call_causes, distances
 from hora.cli.verify.difference import Cause, Difference, listed
 from hora.cli.verify.distances import norm
 from hora.cli.verify.division_causes import SEED, division_causes
-from hora.cli.verify.records import Run, Step
+from hora.cli.verify.records import Dependence, Run, Step
 
 _DIVIDE_MODEL = ", and divide the model's call:\n  model = hvd.data_parallel(model)"
+
+_OWN_SAMPLES = (
+    ". With parallel_loader, a sample must also not depend on the samples that were loaded before "
+    "it, as it does with a vocabulary that grows"
+)
+_ORIGINAL_LOADER = "or remove parallel_loader"
+_DEPENDENCES = {
+    Dependence.EARLIER_SAMPLES: Cause(
+        "has other values when it is loaded again with the same seed. It depends on the samples "
+        "that were loaded before it, or on an unseeded generator that the dataset creates for it",
+        "Compute a sample only from its index, the global generators and the generators in the "
+        f"dataset's attributes, {_ORIGINAL_LOADER}",
+    ),
+    Dependence.OTHER_KEYS: Cause(
+        "depends on the other indices of __getitems__, which gets only one rank's part",
+        f"Move the work on the whole batch, such as padding, into collate_fn, {_ORIGINAL_LOADER}",
+    ),
+    Dependence.GENERATOR: Cause(
+        "depends on a generator that hora has not found, and so cannot seed for each sample. The "
+        "ranks may repeat its numbers, and the batches depend on the number of ranks",
+        "Store that generator in an attribute of the dataset, as in dataset.generator = generator, "
+        "or draw from a global generator",
+    ),
+}
+
+
+def dataset_cause(run: Run) -> Cause | None:
+    """Returns a cause if a sample of ``parallel_loader`` depends on more than its seed."""
+    for fault in (each for process in run.processes for each in process.dataset_faults):
+        text, remedy = _DEPENDENCES[fault.dependence]
+        return Cause(f"Sample {fault.key} of {fault.dataset} {text}", remedy)
+    return None
 
 
 def certain_cause(difference: Difference) -> Cause | None:
@@ -146,11 +178,13 @@ def _other_data(difference: Difference) -> Cause | None:
     for rank in range(len(difference.converted.processes)):
         for key, checksum in _samples(difference.steps_until(difference.converted, rank)).items():
             if expected.get(key, checksum) != checksum:
+                is_parallel = any(each.is_parallel for each in difference.actual.batches)
                 return Cause(
                     f"Rank {rank} has another dataset than the reference: sample {key[1]} differs",
                     f"{SEED}, or use the seed of the original"
                     + ". Seed by rank only after that"
-                    * (not difference.converted.uses_data_parallel),
+                    * (not difference.converted.uses_data_parallel)
+                    + _OWN_SAMPLES * is_parallel,
                 )
     return None
 

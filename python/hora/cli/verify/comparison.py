@@ -77,8 +77,19 @@ def check_reference(reference: Run) -> Verdict | None:
 
 def compare(reference: Run, converted: Run, further: FurtherRuns) -> Verdict:
     """Returns the verdict on a converted script. ``reference`` has passed ``check_reference``."""
+    return _check_random_sources(converted) or _compare_steps(reference, converted, further)
+
+
+def _check_random_sources(converted: Run) -> Verdict | None:
+    """Returns a verdict for a mistake that the worker's seeds would hide, or make incomparable."""
+    if cause := causes.dataset_cause(converted):
+        return _differ("The batches depend on the rank that loads a sample.", [cause], converted)
     if cause := call_causes.repeated_noise(converted):
         return _differ("Different rows of a batch get the same noise.", [cause], converted)
+    return None
+
+
+def _compare_steps(reference: Run, converted: Run, further: FurtherRuns) -> Verdict:
     different, equal = [], []
     for index, expected in enumerate(reference.steps[: len(converted.steps)]):
         if any(steps_differ(expected, each.steps[index]) for each in converted.processes):

@@ -41,6 +41,23 @@ class Batch(NamedTuple):
     is_wrapped: bool
     positions: Sequence[int] = ()  # the rows of the batch that this process computes
     is_repeated: bool = False  # the rank has no rows of its own, and only repeats a sample
+    is_parallel: bool = False  # it comes from parallel_loader
+
+
+class Dependence(Enum):
+    """What a sample of ``parallel_loader`` depends on, besides its key and its seed."""
+
+    EARLIER_SAMPLES = "the dataset's state, or a generator that is created for the sample"
+    OTHER_KEYS = "the other keys of __getitems__"
+    GENERATOR = "a generator that parallel_loader has not found"
+
+
+class DatasetFault(NamedTuple):
+    """A sample that has other values when the worker loads it again."""
+
+    dependence: Dependence
+    dataset: str  # the name of its class
+    key: str
 
 
 class Measurement(NamedTuple):
@@ -254,6 +271,7 @@ class Process:
     end: End | None = None
     warnings: list[str] = field(default_factory=list)
     computation: Computation | None = None
+    dataset_faults: list[DatasetFault] = field(default_factory=list)
 
 
 @dataclass
@@ -291,7 +309,7 @@ class Run:
         return self.processes[0].steps[: min(len(each.steps) for each in self.processes)]
 
 
-def append(folder: Path, rank: int, record: Step | Computation | End | str) -> None:
+def append(folder: Path, rank: int, record: Step | Computation | DatasetFault | End | str) -> None:
     """Adds a record to the file of a rank. A string is a warning."""
     with (folder / f"rank{rank}").open("ab") as file:
         pickle.dump(record, file)
@@ -307,6 +325,8 @@ def read(folder: Path, rank: int) -> Process:
                     process.steps.append(record)
                 elif isinstance(record, Computation):
                     process.computation = record
+                elif isinstance(record, DatasetFault):
+                    process.dataset_faults.append(record)
                 else:
                     process.warnings.append(record)
             process.end = record

@@ -25,7 +25,7 @@ from support.jobs.fork_server import forked_python
 torch = pytest.importorskip("torch")
 
 pytestmark = [pytest.mark.cpu_bound, pytest.mark.torch_version, pytest.mark.timeout(600)]
-OF_WRAP_LOADER = "wrap_loader", "loader.", "gather", "rank weights", "by rank", "set_weight"
+OF_WRAP_LOADER = "wrap_loader", " loader.", "gather", "rank weights", "by rank", "set_weight"
 CASES = CORRECT | {name: case for name, (case, _) in (MISTAKES | NOT_COMPARABLE).items()}
 
 
@@ -38,7 +38,11 @@ def prepare(monkeypatch, folder):
 
 def steps_of(run, name):
     first = list(CASES).index(name) * STEPS
-    processes = [replace(x, steps=x.steps[first : first + STEPS]) for x in run.processes]
+    processes = []
+    for process in run.processes:  # a fault belongs to the case with the name of its dataset
+        faults = [x for x in process.dataset_faults if x.dataset == name or x.dataset not in CASES]
+        steps = process.steps[first : first + STEPS]
+        processes.append(replace(process, steps=steps, dataset_faults=faults))
     return replace(run, processes=processes)
 
 
@@ -159,6 +163,34 @@ def test_notes_follow_the_verdict_and_keep_its_status(verify, tmp_path):
         "9.6 kB received, as whole results. Compute the loss inside the call",
     ):
         assert part in output, output
+
+
+@pytest.mark.full
+def test_each_remedy_of_the_note_on_bytes_removes_its_row(verify):
+    case = """\
+        data = TensorDataset(torch.randn(24, 50, 8), torch.zeros(24))
+        batches, model = loaded(data, divided=DIVIDED), nn.Linear(8, 8)
+        loss = divide(lambda x, y: batch_mean(model(x).square().mean(), len(x)))
+        """
+    status, output = verify(script([case.replace("DIVIDED", "None")]), "-np", "2")
+    assert status == 0 and "9.62 kB received, as whole batches" in output, output
+    assert "loaded, as" not in output and "whole results" not in output, output
+    status, output = verify(script([case.replace("DIVIDED", "0")]), "-np", "2")
+    assert status == 0 and "Note:" not in output, output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("workers", [0, 1])
+def test_stateful_parallel_loader_agrees(verify, workers):
+    pytest.importorskip("torchdata")
+    case = f"""\
+        from torchdata.stateful_dataloader import StatefulDataLoader
+        data, call = Generated(lambda *_: torch.randn(8)), divide(model)
+        loader = StatefulDataLoader(data, 12, shuffle=True, num_workers={workers})
+        batches = parallel_loader(loader, divided=0)
+        """
+    status, output = verify(script([case]), "-np", "2", "--original", "train_single.py")
+    assert status == 0 and f"agree in {STEPS} steps" in output, output
 
 
 @pytest.mark.full

@@ -21,11 +21,22 @@ _START = """\
 +hvd.init()
 +hvd.set_seed(0)
 +from hora.torch import Samples, batch_mean, batch_sum, data_parallel as divide
++from hora.torch import parallel_loader
+-parallel_loader = lambda loader, divided=None: loader
 -divide = lambda function=None, **_: function or divide
 -batch_mean, batch_sum, Samples = lambda value, _: value, lambda value: value, list
  def vectors(size=12, total=19):
      data = TensorDataset(torch.randn(total, 8), torch.arange(total) % 3)
      return DataLoader(data, size, shuffle=True)
+ class Generated:
+     def __init__(self, load):
+         self.load = load
+     def __len__(self):
+         return 19
+     def __getitem__(self, key):
+         return self.load(self, key), key % 3
+ def loaded(dataset, size=12, divided=None, **options):
+     return parallel_loader(DataLoader(dataset, size, shuffle=True, **options), divided)
  def texts():
      lengths = torch.tensor([3, 40, 2, 9, 5, 1, 30, 7, 4, 12, 2, 6])
      for _ in itertools.count():
@@ -201,6 +212,35 @@ CORRECT = WITHOUT_LOADER | {
         batches, scaled = vectors(4, 8), divide(lambda x, size: model(x * sum(size)))
         call = lambda x: scaled(x, (1, 2, 3, 4))
         """,
+    "parallel_loader with augmentation": """\
+        def augment(self, key):
+            noise = random.random() + numpy.random.rand() + self.rng.random()
+            return torch.randn(8) + torch.rand(8, generator=self.generator) + noise
+        data, call = Generated(augment), divide(model)
+        data.rng, data.generator = numpy.random.default_rng(), torch.Generator()
+        batches = loaded(data, num_workers=2, persistent_workers=True)
+        """,
+    "parallel_loader with a collate_fn": """\
+        class Rows(Generated):
+            def __getitems__(self, keys):
+                return [(torch.arange(key + 1.0).sin(), key % 3) for key in keys]
+        def collate(samples):
+            rows = nn.utils.rnn.pad_sequence([x for x, _ in samples], True)[:, -8:]
+            return rows * random.random(), torch.tensor([y for _, y in samples])
+        batches, call = loaded(Rows(None), collate_fn=collate), divide(model)
+        """,
+    "parallel_loader with a divided field and a short batch": """\
+        batches, model = loaded(Generated(lambda *_: torch.randn(8)), 17, 0), divide(model)
+        call = lambda x: model(x / 2)
+        """,
+    "parallel_loader with a divided mask": """\
+        text = lambda _, key: torch.randint(1, 9, (48,)) * (torch.arange(48) <= key * 2)
+        model, batches = Text(), loaded(Generated(text), divided=0)
+        @divide(mask="mask", padded=["ids"])
+        def encode(ids, mask):
+            return pooled(model(ids, mask), mask)
+        call = lambda ids: encode(ids, ids != 0)
+        """,
     "checkpoint around the call": """\
         divided = divide(model)
         call = lambda x: checkpoint(divided, x, use_reentrant=False)
@@ -325,6 +365,13 @@ MISTAKES = {
         """,
         "as in hvd.Samples(scales)",
     ),
+    "rows of a divided field that interact": (
+        """\
+        batches = loaded(Generated(lambda *_: torch.randn(8)), divided=0)
+        call = divide(lambda x: model(x - x.mean(0)))
+        """,
+        "The rows interact: a row's result",
+    ),
     "count of rows with a mask": (
         """\
         model, batches = Text(), texts()
@@ -423,6 +470,71 @@ MISTAKES = {
         "in a wrong dimension. It has the shape [9], but [3] in the undivided call",
     ),
 }
+
+# The datasets of parallel_loader whose samples depend on more than their seeds.
+DATASET_MISTAKES = {
+    "Mixing": (
+        """\
+        class Mixing(Generated):
+            previous = 0
+            def __getitem__(self, key):
+                previous, self.previous = self.previous, torch.randn(8)
+                return self.previous + previous, key % 3
+        batches, call = loaded(Mixing(None)), divide(model)
+        """,
+        "It depends on the samples that were loaded before it",
+    ),
+    "Unseeded": (
+        """\
+        class Unseeded(Generated):
+            def __getitem__(self, key):
+                return numpy.random.default_rng().random(8, "float32"), key % 3
+        batches, call = loaded(Unseeded(None)), divide(model)
+        """,
+        "or on an unseeded generator",
+    ),
+    "Normalizing": (
+        """\
+        class Normalizing(Generated):
+            def __getitems__(self, keys):
+                return [(torch.full((8,), key / (1 + max(keys))), key % 3) for key in keys]
+        batches, call = loaded(Normalizing(None)), divide(model)
+        """,
+        "depends on the other indices of __getitems__",
+    ),
+    "GlobalOfNumPy": (
+        """\
+        class GlobalOfNumPy(Generated):
+            def __getitem__(self, key):
+                return rng.random(8, "float32"), key % 3
+        rng, batches, call = numpy.random.default_rng(0), loaded(GlobalOfNumPy(None)), divide(model)
+        """,
+        "depends on a generator that hora has not found",
+    ),
+    "GlobalOfPyTorch": (
+        """\
+        class GlobalOfPyTorch(Generated):
+            def __getitem__(self, key):
+                return torch.rand(8, generator=generator), key % 3
+        generator, batches, call = torch.Generator(), loaded(GlobalOfPyTorch(None)), divide(model)
+        """,
+        "depends on a generator that hora has not found",
+    ),
+}
+MISTAKES |= DATASET_MISTAKES
+MISTAKES["vocabulary that grows"] = (
+    """\
+    numbers, call = {}, divide(model)
+    data = Generated(lambda _, key: torch.ones(8) * numbers.setdefault(key, len(numbers)))
+    batches = loaded(data)
+    """,
+    "a sample must also not depend on the samples that were loaded before it",
+)
+CORRECT["global generator that is also an attribute"] = """\
+    rng, data = numpy.random.default_rng(0), Generated(lambda *_: rng.random(8, "float32"))
+    data.generator = rng
+    batches, call = loaded(data), divide(model)
+    """
 
 NOT_COMPARABLE = {
     "draws for each sample": (

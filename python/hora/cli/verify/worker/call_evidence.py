@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy
 import torch
@@ -38,22 +38,23 @@ def piece_rows(division: Division, piece: Piece) -> Sequence[int]:
     return division.part.positions[piece.first : piece.first + piece.size]
 
 
+class DividedCall(NamedTuple):
+    """A call that has divided its arguments."""
+
+    function: str  # its name
+    options: Options
+    arguments: Arguments
+    leaves: list[Leaf]  # of the arguments, with all rows even for a field of parallel_loader
+    division: Division
+
+
 class Experiments:
     """Runs the function of one call on other rows and with other padding, in this process alone."""
 
-    def __init__(  # noqa: PLR0917
-        self,
-        function: str,
-        trials: Trials,
-        whole: Trial,
-        options: Options,
-        arguments: Arguments,
-        division: Division,
-    ) -> None:
-        self._function, self._trials, self._whole = function, trials, whole
-        self._options, self._arguments, self._division = options, arguments, division
-        self._total = division.part.total
-        self._leaves, self._padding = arguments.leaves, arguments.padding
+    def __init__(self, call: DividedCall, trials: Trials, whole: Trial) -> None:
+        self._function, self._options, self._arguments, self._leaves, self._division = call
+        self._trials, self._whole = trials, whole
+        self._total, self._padding = call.division.part.total, call.arguments.padding
 
     def record(self, session: Session, results: dict[Any, Any], *, has_other_draws: bool) -> None:
         """Records the result that differs most, unless the step already has a similar one."""
@@ -165,7 +166,8 @@ class Experiments:
     ) -> Trial | None:
         part = self._division.part._replace(keys=list(rows))
         division = self._division._replace(part=part, pieces=[Piece(0, len(rows), widths)])
-        own = {x.path: division.select(x.value, x.dim) for x in leaves if x.dim is not None}
+        own = {x.path: x.value for x in leaves if isinstance(x.value, torch.Tensor)}
+        own |= {x.path: division.select(x.value, x.dim) for x in leaves if x.dim is not None}
         ((args, kwargs),) = self._arguments.pieces(leaves, division, own)
         return self._trials.run(args, kwargs, self._whole, rows, total)
 

@@ -16,9 +16,9 @@ import torch
 from hora import runtime
 from hora.cli.verify.records import SharedGenerator, Surplus
 from hora.cli.verify.worker import padding, shared_noise
-from hora.cli.verify.worker.call_evidence import Experiments, piece_rows
+from hora.cli.verify.worker.call_evidence import DividedCall, Experiments, piece_rows
 from hora.cli.verify.worker.replay import Replay
-from hora.cli.verify.worker.seeds import created_generators
+from hora.cli.verify.worker.seeds import created_generators, identity
 from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.sketches import byte_count
 from hora.cli.verify.worker.trials import GeneratorStates, Trials, results_of
@@ -26,13 +26,17 @@ from hora.errors import HoraError, UsageError
 from hora.torch.divided.arguments import Arguments
 from hora.torch.divided.call import Call
 from hora.torch.divided.division import Division
+from hora.torch.divided.fields import without_fields
 from hora.torch.divided.leaves import has_leaves
 from hora.torch.divided.observer import Definition, PieceArguments
 from hora.torch.divided.options import dim_of
 from hora.torch.divided.scope import enclosing_span
 from hora.torch.divided.tracing import is_recorded
 from hora.torch.generators import generator_of
-from hora.torch.parts.containers import flatten
+from hora.torch.operations.gather_scatter import allgather
+from hora.torch.parts.containers import flatten, replace
+from hora.torch.parts.divided_field import DividedField
+from hora.torch.parts.part import equal_sizes
 
 
 def install(session: Session) -> None:
@@ -60,7 +64,8 @@ class _Calls:
                 return function(*args, **kwargs)
             if session.task.size == 1:
                 return _run_undivided(session, shared, function, (args, kwargs))
-            if not runtime.is_initialized() or enclosing_span() is not None or session.has_ended:
+            is_divided = runtime.is_initialized() and enclosing_span() is None
+            if not is_divided or session.has_ended or is_recorded(shared.history):
                 return divided(*args, **kwargs)
             with session.computation.divided_call():
                 check = _Check(session, shared, function, created(), (args, kwargs))
@@ -93,7 +98,7 @@ def _run_undivided(
     session: Session, shared: Definition, function: Callable[..., Any], given: tuple[Any, Any]
 ) -> Any:
     """Records the use of a result's padding, which a fill value can hide in a divided call."""
-    args, kwargs = given
+    args, kwargs = without_fields(given)
     found = None
     if shared.options.padded_results and torch.is_grad_enabled():
         with suppress(UsageError):  # the run on several ranks reports it
@@ -105,8 +110,14 @@ def _run_undivided(
     return result
 
 
+def _all_rows(field: DividedField) -> torch.Tensor:
+    """Returns the rows that ``parallel_loader`` has left on the ranks. Collective."""
+    size = equal_sizes(len(field), field.ranks)[runtime.rank()]
+    return allgather(field.own_rows[:size], "hora_verify.field")
+
+
 class _Check:
-    """The comparison of one call. Its construction runs the undivided function.
+    """The comparison of one call. Its construction runs the undivided function. Collective.
 
     Attributes:
         after: The generators after the undivided function.
@@ -122,11 +133,15 @@ class _Check:
     ) -> None:
         self._session, self._function, self._given = session, function, given
         self._name, self._options = _name_of(shared), shared.options
-        values = (each for _, each in flatten(given, has_leaves))
+        leaves = flatten(given, has_leaves)
+        fields = [(path, each) for path, each in leaves if isinstance(each, DividedField)]
+        self._wholes = {id(each): _all_rows(each) for _, each in fields}
+        whole_arguments = replace(given, [(path, self._wholes[id(x)]) for path, x in fields])
+        values = (each for _, each in leaves)
         self._generators = created + [each for each in values if generator_of(each) is not None]
         self._trials = Trials(session, function, self._generators)
         with session.computation.whole_function():
-            self._whole = self._trials.run(*given)
+            self._whole = self._trials.run(*whole_arguments)
         self.after = GeneratorStates(self._generators)
         self._divided: tuple[Arguments, Division] | None = None
         self._has_other_draws = False
@@ -141,7 +156,8 @@ class _Check:
             if not isinstance(error, HoraError) and (experiments := self._experiments()):
                 session.hint = experiments.explain_error()
             raise
-        assert self._divided is not None
+        if self._divided is None:  # as under a transform of torch.func
+            return result
         arguments, division = self._divided
         session.step.largest_call = max(session.step.largest_call, division.part.total)
         if experiments := self._experiments():
@@ -178,11 +194,16 @@ class _Check:
     def _experiments(self) -> Experiments | None:
         if self._whole is None or self._divided is None or not self._divided[1].part.total:
             return None
-        return Experiments(self._name, self._trials, self._whole, self._options, *self._divided)
+        arguments, division = self._divided
+        leaves = [
+            x._replace(value=self._wholes.get(id(x.value), x.value)) for x in arguments.leaves
+        ]
+        call = DividedCall(self._name, self._options, arguments, leaves, division)
+        return Experiments(call, self._trials, self._whole)
 
     def _record_shared_generators(self, arguments: Arguments) -> None:
         session = self._session
-        for generator in {shared_noise.identity(x): x for x in self._of_rows}.values():
+        for generator in {identity(x): x for x in self._of_rows}.values():
             if shared_noise.is_own(generator, arguments.leaves, self._options.in_dims):
                 continue
             if isinstance(generator, torch.Generator):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy
 import torch
@@ -13,20 +15,27 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
-from hora.cli.verify.records import Batch, Draw, Stage, Surplus
+from hora.cli.verify import records
+from hora.cli.verify.records import Batch, DatasetFault, Draw, Stage, Surplus
+from hora.cli.verify.worker.sample_checks import find_dependence
 from hora.cli.verify.worker.session import Session, patch
 from hora.cli.verify.worker.sketches import byte_count, checksum
 from hora.data.dataset_digest import dataset_length
 from hora.torch.loader.passes import Pass
+from hora.torch.parallel_loading.iterator import BatchIterator
+from hora.torch.parallel_loading.loaded_part import Task
+from hora.torch.parallel_loading.source import PartSource
 from hora.torch.parts.part import divide
 
 _MAX_REORDERED_SAMPLES = 5_000_000  # reading the order of more takes too long
 _BATCHES_PER_READ = 64
 _MAX_RECORDED_SAMPLES = 10_000  # of one step
+_CHECKED_BATCHES = 10  # of each result of parallel_loader
+_CHECKED_SAMPLES = 8  # of a rank's part
 
 
 def install(session: Session) -> None:
-    """Patches ``DataLoader`` and the classes with which it loads a batch."""
+    """Patches ``DataLoader``, ``parallel_loader`` and the classes with which they load a batch."""
     loading = _Loading(session)
     index_sampler = vars(DataLoader)["_index_sampler"].fget
 
@@ -39,6 +48,10 @@ def install(session: Session) -> None:
     patch(DataLoader, "_get_iterator")(loading.create_iterator)
     patch(_MapDatasetFetcher, "fetch")(loading.fetch)
     patch(_IterableDatasetFetcher, "fetch")(loading.fetch_from_stream)
+    patch(PartSource, "load")(loading.load_part)
+    patch(BatchIterator, "__next__")(loading.take_whole_batch)
+    # As in the original, the function draws from the generators of the step.
+    patch(BatchIterator, "_collate")(lambda _, batches, samples, __: batches._collate_fn(samples))
 
 
 class _Loading:
@@ -47,13 +60,15 @@ class _Loading:
     def __init__(self, session: Session) -> None:
         self.session = session
         self.generators = session.generators
-        self._searched: set[int] = set()  # the IDs of the datasets
+        self._searched: WeakValueDictionary[int, Any] = WeakValueDictionary()  # datasets, by ID
         self._streamed_batches = 0
+        self._checked_batches: WeakKeyDictionary[PartSource, int] = WeakKeyDictionary()
 
     def create_iterator(self, _original: object, loader: DataLoader[Any]) -> Any:
         """Returns an iterator without workers, whose processes would lack the seeds."""
         if id(loader.dataset) not in self._searched:
-            self._searched.add(id(loader.dataset))
+            with suppress(TypeError):  # a list has no weak references
+                self._searched[id(loader.dataset)] = loader.dataset
             self.generators.search()
         workers = loader.num_workers
         vars(loader).update(num_workers=0, timeout=0, persistent_workers=False)
@@ -67,9 +82,14 @@ class _Loading:
         finally:
             loader.num_workers = workers  # the script may create other loaders like this one
 
-    def fetch(self, _original: object, fetcher: Any, keys: Any) -> Any:
+    def fetch(self, original: Callable[..., Any], fetcher: Any, keys: Any) -> Any:
         """Loads each sample with its own seed."""
         dataset, session = fetcher.dataset, self.session
+        if isinstance(keys, Task):
+            part = original(fetcher, keys)
+            positions = range(keys.first, keys.first + len(keys.keys))
+            self._start_batch(Batch(keys.total, False, positions, is_parallel=True))
+            return part
         keys = keys if isinstance(keys, list) or not fetcher.auto_collation else list(keys)
         batch = self._describe(fetcher, keys)
         if not fetcher.auto_collation:  # the dataset loads a whole batch, which is part of the step
@@ -88,6 +108,30 @@ class _Loading:
         if is_random:
             session.step.draws.add(Draw("the dataset's __getitems__", checksum(ascii(keys))))
         return self._measured(fetcher.collate_fn(together))
+
+    def load_part(self, original: Callable[..., Any], source: PartSource, task: Task) -> Any:
+        """Loads this rank's samples for ``parallel_loader`` as ``fetch`` does, and checks some."""
+        dataset, session, keys = source.dataset, self.session, list(task.keys)
+        with session.suspended(), self.generators.seeded():
+            if (separate := self._load_separately(dataset, keys)) is None:
+                return original(source, task)  # raises
+            together, is_random = self._load_together(dataset, keys)
+            self._checked_batches[source] = count = self._checked_batches.get(source, 0) + 1
+            if task.ranks > 1 and count <= _CHECKED_BATCHES:
+                self._check_samples(dataset, keys[:_CHECKED_SAMPLES])
+        return separate if together is None or is_random else together
+
+    def take_whole_batch(self, original: Callable[..., Any], batches: BatchIterator) -> Any:
+        """Returns the next batch of ``parallel_loader``."""
+        batch = original(batches)
+        self._count_bytes(Surplus.EXCHANGED, batch)
+        return batch
+
+    def _check_samples(self, dataset: Any, keys: list[Any]) -> None:
+        session = self.session
+        if not session.task.keeps_noise and (found := find_dependence(session, dataset, keys)):
+            fault = DatasetFault(found[0], type(dataset).__name__, _text_of(found[1]))
+            records.append(session.folder, session.rank, fault)
 
     def fetch_from_stream(self, original: Callable[..., Any], fetcher: Any, keys: Any) -> Any:
         """Loads a batch of an ``IterableDataset``, which every rank must read as a whole."""
@@ -114,7 +158,7 @@ class _Loading:
         recorded, length = self.session.step.samples, dataset_length(dataset)
         samples: list[Any] = []
         for key in keys:
-            text = ascii(key.tolist() if isinstance(key, torch.Tensor | numpy.generic) else key)
+            text = _text_of(key)
             self.generators.seed("sample", text)
             loaded = load_several([key]) if load_several else [dataset[key]]
             if not (isinstance(loaded, list) and len(loaded) == 1):
@@ -196,7 +240,13 @@ def _read(source: Iterator[Any], count: int) -> list[Any]:
     ]
 
 
+def _text_of(key: Any) -> str:
+    return ascii(key.tolist() if isinstance(key, torch.Tensor | numpy.generic) else key)
+
+
 def _size_of(keys: Any) -> int:
+    if isinstance(keys, Task):
+        return keys.total
     is_array = isinstance(keys, torch.Tensor | numpy.ndarray) and keys.ndim > 0
     return len(keys) if is_array or isinstance(keys, list | range) else 1
 

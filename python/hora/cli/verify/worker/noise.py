@@ -25,6 +25,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from hora.cli.verify.records import Draw, Reason
 from hora.cli.verify.worker.random_operators import Arguments, Rule, rule_for
 from hora.cli.verify.worker.replay import Source
+from hora.cli.verify.worker.seeds import identity
 from hora.cli.verify.worker.session import Session, patch
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples are evenly distributed modulo 1
@@ -88,7 +89,9 @@ class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
             with _without_advancing(arguments.get("generator")):
                 return run(**changes)
         if session.is_suspended:  # only the global generator has the seed of the sample
-            return run(generator=None) if arguments.get("generator") else run()
+            generator, found = arguments.get("generator"), session.found_generators
+            is_replaced = generator is not None and (found is None or identity(generator) in found)
+            return run(generator=None) if is_replaced else run()
         result = self._draw(rule, arguments, run)
         generator, first = (
             arguments.get("generator"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import pickle
 import random
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 from zlib import crc32
@@ -22,6 +22,11 @@ _KINDS = random.Random, numpy.random.RandomState, numpy.random.Generator
 def created_generators() -> list[Any]:
     """Returns the objects of ``random`` and NumPy that are generators."""
     return [each for each in gc.get_objects() if type(each) in _KINDS]
+
+
+def identity(value: Any) -> int:
+    """Returns the ``id`` of a value. A mode gets a new object for the same ``torch.Generator``."""
+    return int(value._cdata) if issubclass(type(value), torch.Generator) else id(value)
 
 
 class Generators:
@@ -44,16 +49,21 @@ class Generators:
         known = self._own_states.get(id(generator))
         return crc32(pickle.dumps(_state_of(generator))) if known is None else known
 
-    def seed(self, *key: object) -> None:
-        """Gives all generators on the CPU a seed that depends only on ``key``."""
-        if self._keeps_seeds:
-            return
+    def seed(self, *key: object) -> int:
+        """Gives all generators on the CPU a seed that depends only on ``key``, and returns it."""
         seed = crc32(ascii(key).encode())
-        random.seed(seed)
-        numpy.random.seed(seed)
-        torch.default_generator.manual_seed(seed)
+        if not self._keeps_seeds:
+            random.seed(seed)
+            numpy.random.seed(seed)
+            torch.default_generator.manual_seed(seed)
+            self.seed_created(seed)
+        return seed
+
+    def seed_created(self, seed: int, omitted: Collection[int] = ()) -> None:
+        """Seeds the generators that ``search`` has found, unless their ``identity`` is omitted."""
         for generator in self._created:
-            seed_generator(generator, seed)
+            if identity(generator) not in omitted:
+                seed_generator(generator, seed)
 
     def mark(self) -> set[Draw]:
         """Returns the generators of ``random`` and NumPy that have advanced since the last call."""

@@ -44,6 +44,8 @@ class Session:
         trial: The ``Trial``, while the worker itself runs such a function.
         replay: The random numbers of such a function, while it runs.
         has_ended: The process is running its exit handlers.
+        found_generators: While it is set, a dataset draws from its other generators of PyTorch,
+            instead of the global one. It has the ``identity`` of each generator.
         computation: The multiplications of the models.
         hint: The likely cause if the script raises now.
     """
@@ -66,6 +68,7 @@ class Session:
         self.trial: Any = None
         self.replay: Replay | None = None
         self.has_ended = False
+        self.found_generators: set[int] | None = None
         self.computation = ComputationCounter()
         self.hint = ""
         self._measured: Counter[tuple[Stage, str]] = Counter()  # in this step

@@ -15,14 +15,10 @@ from typing import Any
 import torch
 
 from hora.cli.verify.worker.replay import Replay
+from hora.cli.verify.worker.seeds import identity
 from hora.cli.verify.worker.session import Session
 from hora.torch.divided.leaves import Leaf
 from hora.torch.divided.options import Dims, dim_of
-
-
-def identity(value: Any) -> int:
-    """Returns the ``id`` of a value. A mode gets a new object for the same ``torch.Generator``."""
-    return value._cdata if issubclass(type(value), torch.Generator) else id(value)  # type: ignore[attr-defined,no-any-return]
 
 
 def is_own(generator: Any, leaves: Sequence[Leaf], in_dims: Dims) -> bool:

@@ -12,6 +12,7 @@ import torch
 
 from hora.cli.verify.records import Measurement, Sketch
 from hora.torch.parts.containers import flatten
+from hora.torch.parts.divided_field import DividedField
 
 # The error of an estimated norm is about 1 / sqrt(2 * width), or 6%. The width is prime, so that
 # it does not divide the row length of a matrix.
@@ -40,6 +41,8 @@ def sketch(tensor: torch.Tensor) -> Sketch:
 
 def checksum(value: Any, start: int = 0) -> int:
     """Returns a checksum of the tensors, arrays, numbers and strings in a nested value."""
+    if isinstance(value, DividedField):
+        value = value.own_rows
     if isinstance(value, torch.Tensor):
         if value.is_nested or value.layout is not torch.strided:
             return start
@@ -72,10 +75,15 @@ def named_tensors(value: Any, name: str = "") -> Iterator[tuple[str, torch.Tenso
 
 
 def byte_count(value: Any) -> int:
-    """Returns the size of the dense tensors and arrays in a nested value, except single numbers."""
+    """Returns the size of the dense tensors and arrays in a nested value.
+
+    Single numbers do not count, and neither do the fields that ``parallel_loader`` has divided.
+    """
     total = 0
     for _, each in flatten(value):
         is_tensor = isinstance(each, torch.Tensor) and each.layout is torch.strided
+        if isinstance(each, DividedField):
+            continue
         if (is_tensor or isinstance(each, numpy.ndarray)) and each.ndim:
             total += each.numel() * each.element_size() if is_tensor else each.nbytes
     return total
