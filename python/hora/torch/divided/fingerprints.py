@@ -202,11 +202,11 @@ def _of_vector(array: NDArray[numpy.float64], tolerance: float) -> float:
     return (projection / norm + math.log(norm)) / tolerance
 
 
-def of_elements(elements: torch.Tensor, tolerance: float) -> float:
-    """Returns the fingerprint of a short real vector on the host, in a few microseconds."""
-    copy = elements.to(torch.float64, copy=True)  # numpy() would forbid resizing the original
-    result = _of_vector(copy.numpy(), tolerance)
-    return _of_vector(finite(copy).numpy(), tolerance) if math.isnan(result) else result
+def of_elements(elements: NDArray[numpy.float64], tolerance: float) -> float:
+    """Returns the fingerprint of a short vector, in a few microseconds."""
+    if math.isnan(result := _of_vector(elements, tolerance)):
+        return _of_vector(finite(torch.from_numpy(elements)).numpy(), tolerance)
+    return result
 
 
 def of_rows(rows: torch.Tensor, tolerance: float) -> torch.Tensor:

@@ -123,14 +123,18 @@ class _Python:
         random.seed(self._seed)
 
     def restore(self) -> bool:
-        following = random.random()  # a comparison of the states would take longer
-        random.seed(self._seed)
-        has_drawn = random.random() != following
+        # A comparison of the states would take longer.
+        has_drawn = random.random() != _first_number(self._seed)
         random.setstate(self._shared)
         return has_drawn
 
     def advance(self) -> None:
         random.getrandbits(32)
+
+
+@functools.lru_cache(maxsize=1)  # the seed changes only if the script draws from the generator
+def _first_number(seed: int) -> float:
+    return random.Random(seed).random()
 
 
 class _NumPy:

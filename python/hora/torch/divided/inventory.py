@@ -14,6 +14,7 @@ from hora.torch.optimizer.backward.passes import all_passes
 from hora.torch.optimizer.backward.running_statistics import STATISTICS, Packs, statistics_of
 
 _ITEMS_PER_CALL = 8  # a model with n modules and tensors is searched again after n / 8 calls
+_MIN_CALLS_PER_SEARCH = 16
 TENSORS_PER_CALL = 4  # of each kind
 TENSORS_IN_FIRST_CALL = 1024
 
@@ -39,7 +40,7 @@ class NormLayers(NamedTuple):
 class Inventory:
     """Lists the contents of some models, which it holds weakly. Not thread-safe.
 
-    The search of a large model is repeated only now and then, so the lists may lack a new layer.
+    The search is repeated only after several calls, so the lists may lack a new layer until then.
 
     Attributes:
         parameter_ids: The IDs of all parameters.
@@ -58,6 +59,7 @@ class Inventory:
         self._in_ddp: set[Layer] = set()
         self._averaged: tuple[list[int], NormLayers] | None = None  # for these optimizers
         self._calls_until_search = 0
+        self._sizes: list[tuple[int, int, int]] = []  # of each model's own dictionaries
         self._is_new = True  # no sample has followed the last change of the number of tensors
 
     @property
@@ -66,17 +68,21 @@ class Inventory:
         return all(each() is not None for each in self._models.values())
 
     def count_call(self) -> None:
-        """Searches the models if that is due."""
+        """Searches the models if that is due, or if one of them has a new attribute."""
         self._calls_until_search -= 1
-        if self._calls_until_search >= 0:
+        models: list[Any] = [each() for each in self._models.values()]
+        sizes = [(len(x._parameters), len(x._buffers), len(x._modules)) for x in models]
+        if self._calls_until_search >= 0 and sizes == self._sizes:
             return
+        self._sizes = sizes
         counts = list(map(len, self._slots))
         self._slots, self.lazy_layers, self._averaged = ([], [], []), [], None
         self.parameter_ids, self.norm_layers, self._in_ddp = set(), {}, set()
         seen: set[int] = set()
-        for name, model in self._models.items():
-            self._add(model(), f"{name}." if len(self._models) > 1 else "", seen)
-        self._calls_until_search = (len(seen) + sum(map(len, self._slots))) // _ITEMS_PER_CALL
+        for name, model in zip(self._models, models, strict=True):
+            self._add(model, f"{name}." if len(models) > 1 else "", seen)
+        items = len(seen) + sum(map(len, self._slots))
+        self._calls_until_search = max(items // _ITEMS_PER_CALL, _MIN_CALLS_PER_SEARCH)
         self._is_new |= counts != list(map(len, self._slots))
 
     def _add(self, module: Any, prefix: str, seen: set[int]) -> None:

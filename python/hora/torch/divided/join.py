@@ -52,6 +52,7 @@ class _Header(NamedTuple):
     usage: Sequence[Any]  # see Usage
     captured: Sequence[Any]  # see Facts
     fingerprints: Sequence[Any]  # see EqualValues
+    state: Sequence[Any]  # the summary of the StateSample
     digests: Sequence[Any]  # of the shape of each result
     masks: Sequence[Any]  # see Ties
 
@@ -116,16 +117,17 @@ class Join:
         """Exchanges the results, and runs the checks. Collective."""
         results, equal = self._outputs.results, self._equal
         digests = [each.digest for each in results]
-        own = _Header(usage, self._captures.own, equal.on_host, digests, self._masks)
-        header = array("d", chain.from_iterable(own))
         tensors = [each.rows for each in results if each.rows is not None]
-        # With the dtype of the results, nothing needs a conversion to bytes.
-        dtypes = (each.dtype for each in tensors if each.is_cpu and each.is_floating_point())
-        tensors.insert(0, torch.frombuffer(header, dtype=next(dtypes, torch.uint8)))
         if (gpu_row := equal.gpu_row()) is not None:
             tensors.append(gpu_row)
         gpu = next((each.device for each in tensors if each.is_cuda), None)
-        tensors += self._sample.tensors(tensors[0].dtype, gpu)
+        summary, state_rows = self._sample.encode(gpu)
+        tensors += state_rows
+        own = _Header(usage, self._captures.own, equal.on_host, summary, digests, self._masks)
+        header = array("d", chain.from_iterable(own))
+        # With the dtype of the results, nothing needs a conversion to bytes.
+        dtypes = (each.dtype for each in tensors if each.is_cpu and each.is_floating_point())
+        tensors.insert(0, torch.frombuffer(header, dtype=next(dtypes, torch.uint8)))
         objects = [each.objects for each in results if each.objects is not None]
         names = [path_text("", each) for each in self._outputs.paths]
         layout = names, [each.layout for each in results], equal.subjects(), len(header)
@@ -144,7 +146,7 @@ class Join:
             equal.check_on_host(headers.fingerprints)
             if gpu_row is not None:
                 equal.check_later(next(rows).whole)
-            self._sample.check(*rows)
+            self._sample.check(headers.state, next(rows, None))
         except MismatchError as error:
             self._explain(error, has_cause=True)
         facts = Facts(*headers.captured)

@@ -138,7 +138,7 @@ class ModelState:
 
     def sample(self, leaves: Sequence[torch.Tensor]) -> StateSample:
         """Returns the values to compare. The gradients of the results reach ``leaves``."""
-        sample, inventory = StateSample(self._number), self._inventory
+        sample, inventory = StateSample(self._name, self._number), self._inventory
         layers = []
         if runtime.size() > 1:
             with torch._C._DisableAutocast(), torch._C.DisableTorchFunction():

@@ -2,12 +2,17 @@
 
 The ranks may sample different tensors, because their rows may have used different parameters. Each
 fingerprint therefore has an identifier, and only those with the same identifier are compared.
+
+The header of a call has only a *summary* of the sample, whatever its size. The ranks exchange the
+identifiers and the fingerprints themselves if their summaries differ.
 """
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import math
+import zlib
 from array import array
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
@@ -19,15 +24,18 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
+from hora import runtime
 from hora._internal.message_text import ranks_text
 from hora.errors import MismatchError
 from hora.torch.divided import fingerprints
 from hora.torch.divided.equal_values import late_checks
 from hora.torch.divided.inventory import every_nth
+from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.replica_check import DIVIDED_CALL_REMEDY
 from hora.torch.parts.rows import GatheredRows
 
 _ELEMENTS = 1024  # each call compares this many elements of a tensor, and the next call other ones
+_NUMPY_TYPES = {torch.float32: numpy.float32, torch.float64: numpy.float64}
 
 # The remainder of an identifier modulo 4 says what a difference means.
 STRICT = 0  # an error
@@ -39,17 +47,18 @@ Numbers = NDArray[numpy.float64]
 
 
 class StateSample:
-    """Add the tensors, send the result of ``tensors``, and pass the gathered rows to ``check``.
+    """Add the tensors, send the results of ``encode``, and pass those of all ranks to ``check``.
 
     Attributes:
         number: That of the call, which selects the tensors and their elements.
     """
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, name: str, number: int) -> None:
+        """``name`` is the prefix of the call's operations."""
         self.number = number
-        self._rows = array("d")  # pairs of an identifier and a fingerprint, which is NaN on a GPU
-        self._on_gpu: list[torch.Tensor] = []
-        self._gpu_tolerances: list[float] = []
+        self._name = name
+        self._values: dict[float, float] = {}  # the fingerprints by identifier; NaN on a GPU
+        self._on_gpu: dict[float, tuple[torch.Tensor, float]] = {}  # the elements and the tolerance
         self._descriptions: dict[float, Describe] = {}
         self._listeners: dict[float, Callable[[bool], None]] = {}
 
@@ -58,66 +67,67 @@ class StateSample:
         identifier = _identifier_of(key) + rule
         if not _is_readable(tensor):
             return identifier
-        elements = _elements_of(tensor.detach(), self.number)
         tolerance = fingerprints.tolerance_of(tensor)
-        if elements.is_cuda:
-            self._on_gpu.append(elements.float())
-            self._gpu_tolerances.append(tolerance)
-            self._rows.extend((identifier, math.nan))
+        if tensor.is_cuda:
+            self._on_gpu[identifier] = _elements_of(tensor, self.number).float(), tolerance
+            self._values[identifier] = math.nan
         else:
-            self._rows.extend((identifier, fingerprints.of_elements(elements, tolerance)))
+            elements = _elements_on_host(tensor, self.number)
+            self._values[identifier] = fingerprints.of_elements(elements, tolerance)
         self._descriptions[identifier] = describe
         return identifier
 
     def add_count(self, key: str, count: int) -> float:
         """Adds an integer that may differ. Returns its identifier."""
         identifier = _identifier_of(key) + TRIAL
-        self._rows.extend((identifier, count))
+        self._values[identifier] = count
         return identifier
 
     def listen(self, identifier: float, listener: Callable[[bool], None]) -> None:
         """Passes to ``listener`` whether a value is equal on all ranks, once that is known."""
         self._listeners[identifier] = listener
 
-    def tensors(self, dtype: torch.dtype, gpu: torch.device | None) -> list[torch.Tensor]:
-        """Returns a vector of ``dtype`` on the host, and a matrix on ``gpu`` unless that is None.
+    def encode(self, gpu: torch.device | None) -> tuple[tuple[float, float], list[torch.Tensor]]:
+        """Returns the summary, and the rows to send on ``gpu`` unless that is None.
 
         Without ``gpu``, the call has neither arguments nor results on a GPU. A function that uses
         one has thus waited for it already, so this method may read it.
         """
-        on_gpu = self._gpu_fingerprints() if self._on_gpu else None
-        if gpu is None and on_gpu is not None:
-            rows = numpy.frombuffer(self._rows).reshape(-1, 2)
-            rows[numpy.isnan(rows[:, 1]), 1] = on_gpu.tolist()
-        on_host = torch.frombuffer(self._rows, dtype=dtype)
-        if gpu is None:
-            return [on_host]
-        on_gpu = torch.empty(0, dtype=torch.float64, device=gpu) if on_gpu is None else on_gpu
-        return [on_host, on_gpu.to(gpu)[:, None]]
+        on_gpu, self._on_gpu = self._on_gpu, {}
+        rows = []
+        if gpu is not None:
+            rows.append(_gpu_fingerprints(list(on_gpu.values()), gpu)[:, None])
+        elif items := list(on_gpu.values()):
+            values = _gpu_fingerprints(items, items[0][0].device).tolist()
+            self._values.update(zip(on_gpu, values, strict=True))
+        # A rank's fingerprints on a GPU count as negative identifiers, and not in the sum.
+        signed = array("d", [-x if math.isnan(y) else x for x, y in self._values.items()])
+        total = sum(x * y for x, y in enumerate(self._values.values(), 1) if not math.isnan(y))
+        return (zlib.crc32(signed), total), rows
 
-    def _gpu_fingerprints(self) -> torch.Tensor:
-        on_gpu = [each.to(self._on_gpu[0].device) for each in self._on_gpu]
-        rows = fingerprints.finite(pad_sequence(on_gpu, batch_first=True)).double()
-        values = fingerprints.of_rows(rows, 1.0)
-        torch._foreach_div_(values.unbind(), self._gpu_tolerances)
-        return values
-
-    def check(self, on_host: GatheredRows, on_gpu: GatheredRows | None = None) -> None:
-        """Raises if the ranks' values differ. A later call compares those on a GPU."""
-        data = on_host.whole.view(torch.uint8).numpy().tobytes()
-        if on_gpu is None and data == self._rows.tobytes() * len(on_host.counts):
-            for listener in self._listeners.values():
-                listener(True)
+    def check(self, summaries: Sequence[Sequence[float]], on_gpu: GatheredRows | None) -> None:
+        """Raises if the ranks' values differ. A later call compares those on a GPU. Collective."""
+        digests, totals = summaries
+        if len(set(digests)) == 1 and max(totals) - min(totals) < 0.5:
+            late = [x for x, y in self._values.items() if math.isnan(y)]
+            for identifier in (self._listeners.keys() & self._values.keys()).difference(late):
+                self._listeners[identifier](True)
+            if late:
+                ranks = numpy.arange(len(digests)).repeat(len(late))
+                self._compare_later(numpy.tile(late, len(digests)), ranks, on_gpu)
             return
-        identifiers, values = numpy.frombuffer(data).reshape(-1, 2).T
-        counts = [each * on_host.whole.element_size() // 16 for each in on_host.counts]
-        ranks = numpy.repeat(numpy.arange(len(counts)), counts)
-        is_late = numpy.isnan(values)
+        own = [(runtime.rank(), *each) for each in self._values.items()]
+        rows = torch.tensor(own, dtype=torch.float64, device="cpu")
+        ranks, identifiers, values = allgather(rows, f"{self._name}.state").numpy().T
+        ranks, is_late = ranks.astype(int), numpy.isnan(values)
         self._compare(identifiers[~is_late], ranks[~is_late], "", values[~is_late])
-        if on_gpu is not None and is_late.any():
-            self._on_gpu = []
-            arguments = identifiers[is_late], ranks[is_late], " in an earlier call"
-            late_checks.add(on_gpu.whole, functools.partial(self._compare, *arguments))
+        if is_late.any():
+            self._compare_later(identifiers[is_late], ranks[is_late], on_gpu)
+
+    def _compare_later(self, identifiers: Numbers, ranks: Any, on_gpu: GatheredRows | None) -> None:
+        assert on_gpu is not None
+        compare = functools.partial(self._compare, identifiers, ranks, " in an earlier call")
+        late_checks.add(on_gpu.whole, compare)
 
     def _compare(
         self, identifiers: Numbers, ranks: Any, when: str, gathered: Numbers | Sequence[Any]
@@ -167,14 +177,38 @@ def _is_readable(tensor: torch.Tensor) -> bool:
     return is_dense and tensor.numel() > 0 and tensor.untyped_storage().nbytes() > 0
 
 
-def _elements_of(tensor: torch.Tensor, number: int) -> torch.Tensor:
-    """Returns a vector of evenly spaced elements, without a copy of a large tensor."""
+def _elements_on_host(tensor: torch.Tensor, number: int) -> Numbers:
+    """Returns a copy of ``_elements_of``. The result of ``numpy()`` would forbid a later resize."""
+    if tensor.dtype not in _NUMPY_TYPES or not tensor.is_contiguous():
+        return _elements_of(tensor, number).to(torch.float64, copy=True).numpy()
+    # PyTorch's operators would take several times as long as this access to the memory.
     count = tensor.numel()
-    if count <= _ELEMENTS:
-        elements = tensor.reshape(-1)
-    elif tensor.is_contiguous():
-        elements = tensor.view(-1)[every_nth(count, _ELEMENTS, number)]
+    memory = _array_type(tensor.dtype, count).from_address(tensor.data_ptr())
+    elements = numpy.frombuffer(memory, _NUMPY_TYPES[tensor.dtype])
+    return elements[every_nth(count, _ELEMENTS, number)].astype(numpy.float64)
+
+
+@functools.lru_cache(maxsize=256)
+def _array_type(dtype: torch.dtype, count: int) -> Any:
+    return ctypes.c_char * (count * dtype.itemsize)
+
+
+def _elements_of(tensor: torch.Tensor, number: int) -> torch.Tensor:
+    """Returns a vector of evenly spaced elements, without a copy of the whole tensor."""
+    selection, values = every_nth(tensor.numel(), _ELEMENTS, number), tensor.detach()
+    if tensor.is_contiguous():
+        elements = values.view(-1)[selection]
     else:
-        indices = every_nth(count, _ELEMENTS, number).indices(count)
-        elements = tensor.take(torch.arange(*indices, device=tensor.device))
+        indices = torch.arange(*selection.indices(tensor.numel()), device=tensor.device)
+        elements = values.take(indices)
     return elements.abs() if elements.is_complex() else elements
+
+
+def _gpu_fingerprints(items: list[tuple[torch.Tensor, float]], gpu: torch.device) -> torch.Tensor:
+    """Takes the elements and the tolerance of each tensor."""
+    if not items:
+        return torch.empty(0, dtype=torch.float64, device=gpu)
+    rows = pad_sequence([elements.to(gpu) for elements, _ in items], batch_first=True)
+    values = fingerprints.of_rows(fingerprints.finite(rows).double(), 1.0)
+    torch._foreach_div_(values.unbind(), [tolerance for _, tolerance in items])
+    return values

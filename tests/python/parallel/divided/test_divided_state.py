@@ -252,7 +252,7 @@ def test_call_of_a_large_model_reads_few_tensors(hvd, monkeypatch):
     call, reads, add = hvd.data_parallel(model), [], StateSample.add
     call(torch.ones(4))
     monkeypatch.setattr(StateSample, "add", lambda *args: reads.append(args[1]) or add(*args))
-    monkeypatch.setattr(model, "_modules", None)  # a search of the model would raise
+    monkeypatch.setattr(model, "_non_persistent_buffers_set", None)  # a new search would raise
     for _ in range(20):
         call(torch.ones(4))
     assert 20 <= len(set(reads)) == len(reads) <= 80
