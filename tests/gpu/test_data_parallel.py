@@ -110,6 +110,15 @@ def test_different_arguments_and_buffers_raise_in_the_next_call(hvd):
     next_call(hvd)
 
 
+def test_different_parameters_of_a_function_raise_in_the_next_call(hvd):
+    model = nn.Linear(2, 2).cuda()
+    model.bias.data.add_(hvd.rank())
+    hvd.data_parallel(lambda x: model(x) + 1)(torch.ones(4, 2, device="cuda"))
+    with pytest.raises(hvd.MismatchError, match=r"parameter 'bias' .* in an earlier call"):
+        next_call(hvd)
+    next_call(hvd)
+
+
 def test_single_number_that_differs_raises_in_the_call_after_its_use(hvd):
     call = hvd.data_parallel(lambda x: (x.mean(), hvd.batch_sum(x.sum()) / 2))
     local, whole = call(torch.arange(8.0, device="cuda"))

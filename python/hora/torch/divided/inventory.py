@@ -136,9 +136,13 @@ class Inventory:
                 is_averaged = passes.statistics.layers and not passes.reducer.set_id
                 (in_step if is_averaged else excluded).update(map(weakref.ref, model.modules()))
             excluded = (excluded - in_step) | self._in_ddp
-            layers = [each for each in self.norm_layers if each not in excluded]
+            layers = [x for x in self.norm_layers if x not in excluded and _has_statistics(x())]
             self._averaged = key, NormLayers([x for x in layers if x not in in_step], layers)
         return self._averaged[1]
+
+
+def _has_statistics(layer: nn.Module | None) -> bool:
+    return layer is not None and (statistics_of(layer) or {}).get("running_mean") is not None
 
 
 def is_uninitialized(module: Any) -> bool:

@@ -2,7 +2,7 @@
 
 The search reads the function's closure, its defaults and the global variables in its code. From
 there, it follows the attributes that this code names, the items of containers, and the functions
-and methods of the same source file. It runs no code of the script.
+and methods of the script, but not those of libraries. It runs no code of the script.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import dis
 import functools
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import product
+from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -18,11 +20,13 @@ import numpy
 import torch
 from torch import nn
 
+from hora._internal.stack_trace import is_library
 from hora.torch.divided.module import DividedModule
 
 _MAX_DEPTH = 5
 _MAX_ITEMS = 16  # a longer container is data, unless its first item is a module or is trainable
-_DATA = (int, float, str, bytes, type(None), type, ModuleType, numpy.ndarray)
+_PACKAGE = f"{Path(__file__).parents[2]}/"  # an editable installation is outside site-packages
+_DATA = (int, float, str, bytes, type(None), type, numpy.ndarray)
 
 
 class _Names(NamedTuple):
@@ -33,6 +37,7 @@ class _Names(NamedTuple):
 
 
 _NO_NAMES = _Names()
+_Part = tuple[str, Any, _Names]  # an expression, its value, and the names of the code that uses it
 
 
 class References:
@@ -51,12 +56,16 @@ class References:
         self._seen: set[tuple[int, int]] = set()
         self._file: str | None = None  # that of the first function with code
         self._first = _NO_NAMES  # of that function
+        self._objects: dict[int, tuple[str, Any]] = {}
+        self._callees: dict[int, _Names] = {}  # of the script's other functions
         self._visit("", function, _NO_NAMES, _MAX_DEPTH)
         for name, value in arguments:
             self._visit(name, value, self._first, _MAX_DEPTH)
+        # The code may pass any of its objects to any of its functions.
+        for (name, value), names in product(self._objects.values(), self._callees.values()):
+            self._visit(name, value, names, _MAX_DEPTH - 2)
 
     def _visit(self, name: str, value: Any, names: _Names, depth: int) -> None:
-        """``names`` belong to the code that uses ``value``."""
         kind = type(value)  # isinstance would run the code of a proxy
         if issubclass(kind, _DATA):
             return
@@ -81,10 +90,13 @@ class References:
         self._names.add(name)
         return name
 
-    def _parts(self, name: str, value: Any, names: _Names) -> Iterator[tuple[str, Any, _Names]]:
+    def _parts(self, name: str, value: Any, names: _Names) -> Iterator[_Part]:
         kind = type(value)
         if kind is FunctionType:
-            yield from self._of_function(value)
+            yield from self._of_function(value, is_callee=self._file is not None)
+        elif issubclass(kind, ModuleType):
+            if type(file := vars(value).get("__file__")) is str and self._is_script(file):
+                yield from self._of_object(name, value, names)
         elif kind is MethodType:
             yield from self._of_method(name or "self", value.__self__, value.__func__)
         elif kind is functools.partial:
@@ -97,9 +109,13 @@ class References:
                 for key, each in list(value.items() if kind is dict else enumerate(value)):
                     yield f"{name}[{key!r}]" if type(key) in (int, str) else name, each, names
         else:
+            self._objects.setdefault(id(value), (name or "self", value))
             yield from self._of_object(name or "self", value, names)
 
-    def _of_function(self, function: Any) -> Iterator[tuple[str, Any, _Names]]:
+    def _is_script(self, file: str) -> bool:
+        return self._file in (None, file) or not _is_library(file)
+
+    def _of_function(self, function: Any, *, is_callee: bool) -> Iterator[_Part]:
         function = _unwrapped(function)
         if type(function) is not FunctionType:
             yield "", function, _NO_NAMES
@@ -111,21 +127,23 @@ class References:
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # the variable has no value yet
                 yield name, cell.cell_contents, names
-        if code.co_filename == self._file:
+        if self._is_script(code.co_filename):
+            if is_callee and code.co_argcount:
+                self._callees[id(names)] = names
             for name in names.variables:
                 yield name, function.__globals__.get(name), names
             parameters = reversed(code.co_varnames[: code.co_argcount])
             for name, value in zip(parameters, reversed(function.__defaults__ or ()), strict=False):
                 yield name, value, names
 
-    def _of_method(self, name: str, owner: Any, method: Any) -> Iterator[tuple[str, Any, _Names]]:
+    def _of_method(self, name: str, owner: Any, method: Any) -> Iterator[_Part]:
         method, names = _unwrapped(method), _NO_NAMES
-        if type(method) is FunctionType and self._file in (None, method.__code__.co_filename):
+        if type(method) is FunctionType and self._is_script(method.__code__.co_filename):
             names = _names_in(method.__code__)
-            yield "", method, names
+            yield from self._of_function(method, is_callee=False)
         yield name, owner, names
 
-    def _of_object(self, name: str, value: Any, names: _Names) -> Iterator[tuple[str, Any, _Names]]:
+    def _of_object(self, name: str, value: Any, names: _Names) -> Iterator[_Part]:
         try:
             attributes = object.__getattribute__(value, "__dict__")
         except AttributeError:
@@ -135,6 +153,11 @@ class References:
                 yield f"{name}.{key}", attributes[key], names
             elif type(method := getattr(type(value), key, None)) is FunctionType:
                 yield from self._of_method(name, value, method)
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_library(file: str) -> bool:
+    return is_library(file) or file.startswith(_PACKAGE)
 
 
 def _is_trainable(tensor: torch.Tensor) -> bool:

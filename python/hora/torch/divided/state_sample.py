@@ -209,6 +209,8 @@ def _gpu_fingerprints(items: list[tuple[torch.Tensor, float]], gpu: torch.device
     if not items:
         return torch.empty(0, dtype=torch.float64, device=gpu)
     rows = pad_sequence([elements.to(gpu) for elements, _ in items], batch_first=True)
-    values = fingerprints.of_rows(fingerprints.finite(rows).double(), 1.0)
-    torch._foreach_div_(values.unbind(), [tolerance for _, tolerance in items])
-    return values
+    first = items[0][1]
+    values = fingerprints.of_rows(fingerprints.finite(rows).double(), first)
+    if all(tolerance == first for _, tolerance in items):
+        return values
+    return torch.stack([values[i] * (first / tolerance) for i, (_, tolerance) in enumerate(items)])

@@ -73,6 +73,16 @@ def with_global(model):
     return eval("lambda inputs: model(inputs)", {"model": model})
 
 
+def with_other_file(model):
+    """Returns a function that passes an object to a function from another file of the script."""
+    library = types.ModuleType("losses")
+    library.__file__ = "/project/losses.py"
+    source = "def predict(state, inputs): return state.network(inputs)"
+    exec(compile(source, library.__file__, "exec"), vars(library))
+    state = types.SimpleNamespace(network=model)
+    return lambda inputs: library.predict(state, inputs)
+
+
 def call_with_argument(hvd, model):
     return functools.partial(hvd.data_parallel(Trainer.predict), Trainer(model))
 
@@ -87,6 +97,7 @@ CALLS = {
     "partial": lambda hvd, model: hvd.data_parallel(functools.partial(lambda f, x: f(x), model)),
     "method": lambda hvd, model: hvd.data_parallel(Trainer(model).predict),
     "callable object": lambda hvd, model: hvd.data_parallel(Trainer(model)),
+    "other file": lambda hvd, model: hvd.data_parallel(with_other_file(model)),
     "argument": call_with_argument,
 }
 
@@ -146,6 +157,16 @@ def test_ranks_may_use_different_experts_and_their_own_leaves(hvd, has_names):
         assert call(torch.randn(8, 2), step // 2).shape == (8, 2)
         for index, each in enumerate(experts):
             each[1].weight.data += index
+
+
+def test_models_that_the_function_does_not_read_may_differ(hvd):
+    state = types.SimpleNamespace(model=nn.Linear(3, 1), average=nn.Linear(3, 1), report=None)
+    if hvd.rank() == 0:
+        state.average.weight.data += 1
+        state.report = nn.BatchNorm1d(3)
+    call = hvd.data_parallel(lambda x: state.model(x) if len(x) else state.report(x))
+    inputs = torch.randn(8, 3)
+    assert_close(call(inputs), state.model(inputs))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
