@@ -20,7 +20,7 @@ from typing import Any, Protocol
 import numpy
 import torch
 
-from hora.torch.divided.arguments import Leaf
+from hora.torch.divided.leaves import Leaf
 from hora.torch.divided.options import Dims, dim_of
 from hora.torch.generators import Generator, generator_of, seed_generator
 

@@ -21,7 +21,6 @@ from hora import runtime
 from hora.core.ops import reset_count
 from hora.errors import UsageError
 from hora.process_sets import global_process_set
-from hora.torch.divided.arguments import Leaf
 from hora.torch.divided.inventory import (
     TENSORS_PER_CALL,
     Inventory,
@@ -30,6 +29,7 @@ from hora.torch.divided.inventory import (
     every_nth,
     is_uninitialized,
 )
+from hora.torch.divided.leaves import Leaf
 from hora.torch.divided.references import References
 from hora.torch.divided.scope import layer_collective
 from hora.torch.divided.state_sample import StateSample, with_parameter_remedy

@@ -7,14 +7,13 @@ and methods of the script, but not those of libraries. It runs no code of the sc
 
 from __future__ import annotations
 
-import dis
 import functools
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy
 import torch
@@ -29,14 +28,7 @@ _PACKAGE = f"{Path(__file__).parents[2]}/"  # an editable installation is outsid
 _DATA = (int, float, str, bytes, type(None), type, numpy.ndarray)
 
 
-class _Names(NamedTuple):
-    """The names that a function's code reads, including the code of its inner functions."""
-
-    variables: tuple[str, ...] = ()  # the global ones
-    attributes: tuple[str, ...] = ()
-
-
-_NO_NAMES = _Names()
+_Names = tuple[str, ...]  # the global variables and the attributes in a function's code
 _Part = tuple[str, Any, _Names]  # an expression, its value, and the names of the code that uses it
 
 
@@ -55,10 +47,10 @@ class References:
         self._names: set[str] = set()
         self._seen: set[tuple[int, int]] = set()
         self._file: str | None = None  # that of the first function with code
-        self._first = _NO_NAMES  # of that function
+        self._first: _Names = ()  # of that function
         self._objects: dict[int, tuple[str, Any]] = {}
         self._callees: dict[int, _Names] = {}  # of the script's other functions
-        self._visit("", function, _NO_NAMES, _MAX_DEPTH)
+        self._visit("", function, (), _MAX_DEPTH)
         for name, value in arguments:
             self._visit(name, value, self._first, _MAX_DEPTH)
         # The code may pass any of its objects to any of its functions.
@@ -118,7 +110,7 @@ class References:
     def _of_function(self, function: Any, *, is_callee: bool) -> Iterator[_Part]:
         function = _unwrapped(function)
         if type(function) is not FunctionType:
-            yield "", function, _NO_NAMES
+            yield "", function, ()
             return
         code = function.__code__
         names = _names_in(code)
@@ -130,14 +122,15 @@ class References:
         if self._is_script(code.co_filename):
             if is_callee and code.co_argcount:
                 self._callees[id(names)] = names
-            for name in names.variables:
-                yield name, function.__globals__.get(name), names
+            for name in filter(function.__globals__.__contains__, names):
+                yield name, function.__globals__[name], names
             parameters = reversed(code.co_varnames[: code.co_argcount])
             for name, value in zip(parameters, reversed(function.__defaults__ or ()), strict=False):
                 yield name, value, names
 
     def _of_method(self, name: str, owner: Any, method: Any) -> Iterator[_Part]:
-        method, names = _unwrapped(method), _NO_NAMES
+        method = _unwrapped(method)
+        names: _Names = ()
         if type(method) is FunctionType and self._is_script(method.__code__.co_filename):
             names = _names_in(method.__code__)
             yield from self._of_function(method, is_callee=False)
@@ -148,7 +141,7 @@ class References:
             attributes = object.__getattribute__(value, "__dict__")
         except AttributeError:
             return
-        for key in (*names.attributes, "__call__"):
+        for key in (*names, "__call__"):
             if key in attributes:
                 yield f"{name}.{key}", attributes[key], names
             elif type(method := getattr(type(value), key, None)) is FunctionType:
@@ -177,12 +170,6 @@ def _unwrapped(function: Any) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def _names_in(code: CodeType) -> _Names:
-    inner = [_names_in(each) for each in code.co_consts if isinstance(each, CodeType)]
-    variables = [name for each in inner for name in each.variables]
-    attributes = [name for each in inner for name in each.attributes]
-    for each in dis.get_instructions(code):
-        if each.opname == "LOAD_GLOBAL":
-            variables.append(each.argval)
-        elif each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            attributes.append(each.argval)
-    return _Names(tuple(dict.fromkeys(variables)), tuple(dict.fromkeys(attributes)))
+    """Includes the names in the code of inner functions."""
+    inner = (_names_in(each) for each in code.co_consts if isinstance(each, CodeType))
+    return tuple(dict.fromkeys(chain(code.co_names, *inner)))

@@ -139,7 +139,8 @@ class DistributedOptimizer(WrappedOptimizer):
         pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
             elements are not sent. All ranks must have the same masks.
         check_replicas: Compare checksums of the parameters across the ranks at steps 1, 2, 4, 8 and
-            so on, and issue a ``DivergenceWarning`` if they differ. Must be equal on all ranks.
+            so on, and issue a ``DivergenceWarning`` if they differ. If divided calls read them, a
+            difference beyond rounding raises ``MismatchError`` instead. Must be equal on all ranks.
         independent_parameters: Declares that the optimizer's step updates each parameter in
             ``param_groups`` independently of all others. Without it, ``ShardedUpdate`` and
             ``step_in_backward`` split only the unmodified steps of verified ``torch.optim``
