@@ -181,7 +181,7 @@ def test_rounding_is_no_difference(hvd, dtype):
         call(inputs)
 
 
-@pytest.mark.parametrize("is_wrapped", [True])
+@pytest.mark.parametrize("is_wrapped", [False, True])
 def test_embedding_with_max_norm_must_read_the_whole_batch_first(hvd, is_wrapped):
     def script(divide, optimizer_of, has_remedy=True):
         model = copy.deepcopy(original)
@@ -256,7 +256,7 @@ def test_optimizer_raises_for_a_difference_outside_the_sample_instead_of_warning
         train(hvd.data_parallel(model), optimizer, batches)
 
 
-@pytest.mark.parametrize("is_wrapped", [True])
+@pytest.mark.parametrize("is_wrapped", [False, True])
 @pytest.mark.parametrize("kind", ["module", "closure"])
 def test_lazy_module_gets_the_same_parameters_on_all_ranks(hvd, kind, is_wrapped):
     model = nn.Sequential(nn.LazyLinear(3), nn.LazyBatchNorm1d(), nn.LazyLinear(1))
@@ -393,6 +393,20 @@ def test_evaluation_averages_the_statistics_of_passes_after_the_last_step(hvd, k
         for batch in batches:
             reference(batch)
         assert_close(model[0].running_mean, reference[0].running_mean)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_gan_samples_in_eval_mode_after_the_steps_of_its_critic(hvd, is_wrapped):
+    generator = hvd.data_parallel(nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)))
+    critic = hvd.data_parallel(normalized())
+    optimizers = [wrapped(hvd, each) if is_wrapped else plain(each) for each in (generator, critic)]
+    for noise, real in torch.randn(3, 2, 4 * hvd.size(), 3):
+        generator.train()
+        train(lambda x: critic(generator(x)), optimizers[0], [noise])
+        train(lambda x: critic(x) - critic(generator(x).detach()), optimizers[1], [real])
+        generator.eval()
+        assert_close(generator(noise), generator.module(noise))
+        assert_equal_on_all_ranks(hvd, nn.ModuleList([generator, critic]))
 
 
 def test_evaluation_on_one_rank_only_raises(hvd):
