@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import random
 import types
 from collections import deque
 from collections.abc import Iterable
@@ -13,13 +14,12 @@ from typing import Any
 import numpy
 import torch
 
-from hora.torch.generators import generator_of
-
 _MAX_DEPTH = 16
 # A container may hold all samples. The search leaves it after so many items without a generator.
 _MAX_ITEMS = 100
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes, torch.Tensor, numpy.ndarray})
-_CONTAINERS = list, tuple, deque, dict
+_GENERATORS = torch.Generator, random.Random, numpy.random.RandomState, numpy.random.Generator
+_CONTAINERS: tuple[Any, ...] = list, tuple, deque, dict
 
 
 def find_generators(value: object) -> list[Any]:
@@ -38,7 +38,7 @@ def _search(value: Any, depth: int, seen: dict[int, int], found: list[Any]) -> N
     kind = type(value)
     if seen.get(id(value), 0) >= depth or issubclass(kind, (type, types.ModuleType)):
         return
-    if generator_of(value) is not None:
+    if issubclass(kind, _GENERATORS) and not issubclass(kind, random.SystemRandom):
         seen[id(value)] = _MAX_DEPTH
         found.append(value)
         return
@@ -46,11 +46,11 @@ def _search(value: Any, depth: int, seen: dict[int, int], found: list[Any]) -> N
     for each in _attributes(value):
         if type(each) not in _PLAIN:
             _search(each, depth - 1, seen, found)
-    if issubclass(kind, _CONTAINERS):
-        items, count = iter(dict.values(value) if issubclass(kind, dict) else value), -1
+    if base := next((each for each in _CONTAINERS if issubclass(kind, each)), None):
+        items, count = iter(dict.values(value)) if base is dict else base.__iter__(value), -1
         while count < len(found):
             count = len(found)
-            for each in islice(items, _MAX_ITEMS):
+            for each in list(islice(items, _MAX_ITEMS)):  # another thread may change a cache
                 if type(each) not in _PLAIN:
                     _search(each, depth - 1, seen, found)
 
@@ -70,7 +70,7 @@ def _attributes(value: Any) -> Iterable[Any]:
                 found.append(cell.cell_contents)
     elif issubclass(kind, functools.partial):
         found += value.func, *value.args, *value.keywords.values()
-    with suppress(AttributeError):
+    with suppress(Exception):  # a proxy may compute even this attribute
         found += object.__getattribute__(value, "__dict__").values()
     for slot in _slots(kind):
         with suppress(AttributeError):

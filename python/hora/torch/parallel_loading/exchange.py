@@ -53,6 +53,7 @@ class State(enum.IntEnum):
 class Headers(NamedTuple):
     """The columns of the ranks' headers, with one number per rank."""
 
+    are_equal: bool  # as for almost all batches, which then need no further comparison
     state: NDArray[numpy.int64]
     dataset_length: NDArray[numpy.int64]
     total: NDArray[numpy.int64]
@@ -77,20 +78,15 @@ def gather_headers(part: LoadedPart | Exception | None, dataset_length: int) -> 
             part.layout,
             on_gpu,
         ]
-    header = torch.from_numpy(numpy.array([own], numpy.int64))
+    row = numpy.array([own], numpy.int64)
+    header = torch.from_numpy(row)
     try:
         gathered = run_gathering(_NAME, header, Options(ALLGATHER, process_set=global_process_set))
     except ShutDownError as error:  # the diagnosis of a stall has the same remedy
         message = f"{error}\n{PARALLEL_LOADER_REMEDY}"
         raise ShutDownError(message, reason=error.reason, ranks=error.ranks) from None
-    if len(gathered.tensor) < runtime.size():
-        joined = [rank for rank, rows in enumerate(gathered.rows) if not rows]
-        raise MismatchError(
-            f"parallel_loader: hvd.join() has been called on {ranks_text(joined)}. "
-            + PARALLEL_LOADER_REMEDY,
-            ranks=joined,
-        )
-    return Headers(*gathered.tensor.numpy().T)
+    rows = gathered.tensor.numpy()
+    return Headers(rows.tobytes() == row.tobytes() * len(rows), *rows.T)
 
 
 def _state(part: LoadedPart) -> State:

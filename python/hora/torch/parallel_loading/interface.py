@@ -117,7 +117,8 @@ class ParallelLoader(DataLoader[T_co]):
         self._tasks = sampler_type(self)
         self._thread = threading.get_ident()
         self._part_loader: Any = copy.copy(self._original)
-        vars(self._part_loader).update(
+        settings = vars(self._part_loader)
+        settings.update(
             dataset=self._source,
             batch_sampler=self._tasks,
             collate_fn=keep_part,
@@ -126,8 +127,8 @@ class ParallelLoader(DataLoader[T_co]):
             _iterator=None,
         )
         if _has_stateful_iter(self._original):
-            self._part_loader._initial_iter_for_state_dict = False
-            self._part_loader.next_iter_state = with_task_counts(self._part_loader.next_iter_state)
+            settings["_initial_iter_for_state_dict"] = False
+            settings["next_iter_state"] = with_task_counts(settings["next_iter_state"])
 
     def _prepare_pass(self) -> None:
         self._check_collate_fn()
@@ -166,7 +167,8 @@ class StatefulParallelLoader(ParallelLoader[T_co]):
 def _has_stateful_iter(loader: object) -> bool:
     """Returns whether the loader iterates as torchdata's does. Does not import torchdata."""
     module = sys.modules.get("torchdata.stateful_dataloader.stateful_dataloader")
-    return module is not None and type(loader).__iter__ is module.StatefulDataLoader.__iter__  # type: ignore[attr-defined]
+    kind: Any = type(loader)
+    return module is not None and kind.__iter__ is module.StatefulDataLoader.__iter__
 
 
 def _check_loader(loader: Any) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.utils.data import DataLoader
@@ -17,8 +17,9 @@ from hora.torch.generator_search import find_generators
 from hora.torch.parallel_loading import exchange
 from hora.torch.parallel_loading.exchange import Headers, State
 from hora.torch.parallel_loading.fields import Names, columns_of, field_names, name_of
-from hora.torch.parallel_loading.loaded_part import LoadedPart, Task, divided_columns
+from hora.torch.parallel_loading.loaded_part import LoadedPart, Task
 from hora.torch.parallel_loading.seeds import BatchSeeds
+from hora.torch.parallel_loading.source import PartSource
 from hora.torch.parts.containers import replace
 from hora.torch.parts.divided_field import DividedField
 from hora.torch.parts.part import divide
@@ -34,7 +35,7 @@ class BatchIterator:
         self, parts: DataLoader[Any], collate_fn: Callable[..., Any], divided: Names, thread: int
     ) -> None:
         """``parts`` is the loader of a ``PartSource``, and ``collate_fn`` is the script's."""
-        self._source: Any = parts.dataset
+        self._source = cast(PartSource, parts.dataset)
         self._dataset_length = dataset_length(self._source.dataset) or 0
         self._collate_fn = collate_fn
         self._collate_generators = [] if self._source.collates else find_generators(collate_fn)
@@ -53,17 +54,15 @@ class BatchIterator:
     def __next__(self) -> Any:
         check_thread(self._thread)
         part, headers = self._agree(self._next_part())
-        with_keys = slice(part.task.total)
-        states, layouts = headers.state[with_keys], headers.layout[with_keys]
-        if states.size and (states == State.COLLATED).all() and (layouts == layouts[0]).all():
+        if _can_concatenate(part, headers):
             batch = exchange.join_columns(part, headers, self._divided)
             batch = self._with_divided_fields(batch, part.task, is_whole=False)
         else:
-            if (states == State.COLLATED).any():  # only the whole batch shows how to collate
+            if State.COLLATED in headers.state:  # only the whole batch shows how to collate
                 part, headers = self._agree(_uncollated(part))
             batch = self._collate(exchange.join_samples(part, headers), int(headers.seed[0]))
             batch = self._with_divided_fields(batch, part.task, is_whole=True)
-        return pin_memory(batch) if part.is_pinned else batch
+        return pin_memory(batch) if part.is_pinned else batch  # type: ignore[no-untyped-call]
 
     def _next_part(self) -> LoadedPart | Exception | None:
         """Returns this rank's part, the error of its loader, or None at the end."""
@@ -85,6 +84,8 @@ class BatchIterator:
     def _agree(self, part: LoadedPart | Exception | None) -> tuple[LoadedPart, Headers]:
         """Raises on all ranks unless all have their part of the same batch. Collective."""
         headers = exchange.gather_headers(part, self._dataset_length)
+        if headers.are_equal and isinstance(part, LoadedPart) and part.failure is None:
+            return part, headers
         worst = headers.state.max()
         if worst >= State.FAILED_BATCH:
             if worst == State.FAILED_LOADER and isinstance(part, LoadedPart):
@@ -106,22 +107,20 @@ class BatchIterator:
         """Wraps the tensors that ``divided`` names. With ``is_whole``, they have all rows."""
         if not self._divided:
             return batch
-        columns = columns_of(batch)
+        fields = []
+        for index, (path, column) in enumerate(columns_of(batch)):
+            name = name_of(batch, path, self._divided)
+            if name is not None and isinstance(column, torch.Tensor):
+                rows = divide(column, task.rank, task.ranks).keys.clone() if is_whole else column
+                history = task.digest, index
+                field = DividedField(rows, task.total, name=name, history=history, ranks=task.ranks)
+                fields.append((path, field))
         for name in self._divided:
-            if not divided_columns(batch, columns, (name,)):
+            if all(name_of(batch, path, [name]) is None for path, _ in fields):
                 raise UsageError(
                     f"parallel_loader: divided names {name!r}, but the batch has no tensor in such "
                     f"a field. Its fields are {field_names(batch)}. Name one with tensors or arrays"
                 )
-        fields = []
-        for index in divided_columns(batch, columns, self._divided):
-            path, rows = columns[index]
-            if is_whole:
-                rows = torch.clone(divide(rows, task.rank, task.ranks).keys)
-            name = name_of(batch, path, self._divided)
-            history = task.digest, index
-            field = DividedField(rows, task.total, name=name, history=history, ranks=task.ranks)
-            fields.append((path, field))
         return replace(batch, fields)
 
 
@@ -133,6 +132,14 @@ def check_thread(thread: int) -> None:
             "another thread has created, and would change the random numbers of that thread. "
             "Remove the background thread, and let the loader prefetch with num_workers"
         )
+
+
+def _can_concatenate(part: LoadedPart, headers: Headers) -> bool:
+    """Returns whether all ranks that have keys have collated them, with the same layout."""
+    if headers.are_equal or not part.task.total:
+        return part.collated is not None
+    states, layouts = headers.state[: part.task.total], headers.layout[: part.task.total]
+    return bool((states == State.COLLATED).all() and (layouts == layouts[0]).all())
 
 
 def _uncollated(part: LoadedPart) -> LoadedPart:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy
@@ -71,24 +72,20 @@ class LoadedPart:
         """Applies ``default_collate``, unless its result would depend on the other parts."""
         collated = default_collate(samples)
         columns = columns_of(collated)
-        layout, types = [], []
+        layout: list[tuple[Any, ...]] = []
+        types = []
         for path, column in columns:
-            is_tensor = isinstance(column, torch.Tensor)
-            if not (is_tensor or is_text_column(column)):  # a registered type, or another sequence
-                return self.set_samples(samples)
-            types.append(kind := type(_item(samples[0], path)))
-            if not is_tensor:
+            kind = _item_type(samples, path, column)
+            if kind is None:
+                self.set_samples(samples)
+                return
+            types.append(kind)
+            if is_text_column(column):
                 layout.append((path, type(column).__name__))
-                continue
-            if column.requires_grad:
+            elif column.requires_grad:
                 raise UsageError(GRADIENT_ERROR)
-            if issubclass(kind, _NUMBERS) and any(
-                type(_item(x, path)) is not kind for x in samples
-            ):
-                return self.set_samples(samples)  # the first number of the batch decides the dtype
-            layout.append(
-                (path, f"{kind.__name__} {column.dtype} {column.shape[1:]} {column.is_cuda}")
-            )
+            else:
+                layout.append((path, kind.__name__, column.dtype, column.shape[1:], column.is_cuda))
         self.collated, self.item_types = collated, types
         self.layout = zlib.crc32(repr((type(collated).__name__, layout)).encode())
         self.divided_columns = divided_columns(collated, columns, divided)
@@ -96,7 +93,6 @@ class LoadedPart:
             self.packed = pack([list(each) for each in texts])
         if self.task.rank == 0 and self.task.total < self.task.ranks:
             self.packed_row = pack(collated)
-        return None
 
     def uncollate(self) -> None:
         """Replaces the collated columns with samples that have the same collation."""
@@ -132,7 +128,17 @@ def _items_of_type(column: Any, kind: type) -> Any:
     return [each.numpy() for each in column] if issubclass(kind, numpy.ndarray) else column
 
 
-def _item(sample: Any, path: Path) -> Any:
+def _item_type(samples: list[Any], path: Path, column: Any) -> type | None:
+    """Returns the type of the values that make a column, or None unless it only stacks them."""
+    items = samples
     for step in path:
-        sample = sample[step.key if isinstance(sample, Mapping) else step.position]
-    return sample
+        if not isinstance(items[0], (Sequence, Mapping)):  # a registered type has made a container
+            return None
+        items = list(map(itemgetter(step.position if step.is_field else step.key), items))
+    kind = type(items[0])
+    if issubclass(kind, _NUMBERS):  # the first number of the whole batch decides the dtype
+        return kind if len(set(map(type, items))) == 1 else None
+    is_stacked = isinstance(column, torch.Tensor) and issubclass(
+        kind, (torch.Tensor, numpy.ndarray)
+    )
+    return kind if is_stacked or issubclass(kind, (str, bytes)) else None

@@ -6,7 +6,9 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from torch.utils.data import Dataset, Subset, get_worker_info
+import numpy
+import torch
+from torch.utils.data import Dataset, Subset, TensorDataset, get_worker_info
 
 from hora.errors import UsageError
 from hora.torch.generator_search import find_generators
@@ -31,6 +33,7 @@ class PartSource(Dataset[Any]):
         self.collates = True
         self.worker_init_fn: Callable[[int], None] | None = None
         self.loads_singly = _only_calls_getitem(dataset)
+        self._has_getitems = bool(getattr(dataset, "__getitems__", None))
         self._divided = divided
         self._generators: list[Any] = []
         self._searched_pass: int | None = None
@@ -62,6 +65,8 @@ class PartSource(Dataset[Any]):
 
     def load(self, task: Task) -> list[Any]:
         """Returns the samples of a task, each of which has its own seed."""
+        if _only_selects(self.dataset):
+            return [self.dataset[each] for each in task.keys]
         is_first = task.pass_seed != self._searched_pass
         if is_first:  # the script may have changed the dataset
             self._searched_pass, self._generators = task.pass_seed, find_generators(self.dataset)
@@ -87,11 +92,10 @@ class PartSource(Dataset[Any]):
 
     def _load_singly(self, task: Task, indices: range) -> list[Any]:
         seeds, samples = BatchSeeds(task.seed, self._generators), []
-        has_getitems = bool(getattr(self.dataset, "__getitems__", None))
         with seeds.preserving_states():
             for index in indices:
                 seeds.seed(task.first + index)
-                if has_getitems:
+                if self._has_getitems:
                     samples += self._load_several(task.keys[index : index + 1])
                 else:
                     samples.append(self.dataset[task.keys[index]])
@@ -129,6 +133,15 @@ class StatefulPartSource(PartSource):
 def keep_part(part: Any) -> Any:
     """The ``collate_fn`` for a ``PartSource``."""
     return part
+
+
+def _only_selects(dataset: Any) -> bool:
+    """Returns whether the dataset runs no code that could draw a number, and needs no seeds."""
+    while type(dataset) is Subset:
+        dataset = dataset.dataset
+    if type(dataset) is TensorDataset:
+        return all(type(each) is torch.Tensor for each in dataset.tensors)
+    return type(dataset) in (list, tuple, range, torch.Tensor, numpy.ndarray)
 
 
 def _only_calls_getitem(dataset: Any) -> bool:

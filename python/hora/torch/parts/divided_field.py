@@ -113,7 +113,8 @@ class DividedField(torch.Tensor):
 
     def _apply(self, name: str, kind: str, apply: Callable[..., Any], others: list[Any]) -> Any:
         """Returns the result of an operation, or NotImplemented if it needs other rows."""
-        rows, history, result = self.own_rows, self.history, NotImplemented
+        rows, history = self.own_rows, self.history
+        result: Any = NotImplemented
         if kind in _CONVERSIONS or kind in _OF_MEMORY:
             result = apply(rows)
         elif kind in _ARITHMETIC:

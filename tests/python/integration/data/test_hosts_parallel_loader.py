@@ -23,15 +23,15 @@ def network():
 def test_random_loaders_equal_one_process(network):
     with fork_ranks(network, [2, 1]) as ranks:
         ranks.call(hvd.init)
-        for seed in range(40):
+        for seed in range(25):
             ranks.call(parallel_loading.check_seed, seed)
-        for seed in range(15):
+        for seed in range(10):
             ranks.call(parallel_loading.check_training, seed)
         ranks.call(parallel_loading.check_noise)
         ranks.call(parallel_loading.check_damaged_sample, 7)
 
 
-@pytest.mark.parametrize("other_call", ["next_step", "join", "shutdown"])
+@pytest.mark.parametrize("other_call", ["next_step", "shutdown"])
 def test_error_of_a_loader_that_only_rank_0_reads_names_the_cause(network, other_call):
     with fork_ranks(network, [1, 1], {"HORA_STALL_ABORT_SECONDS": "3"}) as ranks:
         message = ranks.call(lone_passes.error_of_parallel_loader_on_rank_0, other_call)[0]

@@ -82,6 +82,11 @@ def test_other_operation_raises_with_the_remedy(hvd, field, name):
         UNSUPPORTED[name](field)
 
 
+def test_collective_rejects_a_field(hvd, field):
+    with pytest.raises(hvd.UsageError):
+        hvd.allgather(field)
+
+
 def test_operation_works_inside_a_divided_call_or_without_divided(hvd, field):
     found = hvd.data_parallel(lambda batch: batch["x"][:, 0] + batch["x"].amax(1))({"x": field})
     (whole,) = next(iter(hvd.parallel_loader(DataLoader(TensorDataset(IMAGES), 5))))

@@ -51,6 +51,10 @@ class Shifted(Dataset):
         return index + self.shift
 
 
+class Boxes(torch.Tensor):
+    pass
+
+
 class Recording(Shifted):
     def __init__(self, is_random):
         self.is_random, self.calls = is_random, []
@@ -137,6 +141,20 @@ def test_keys_may_be_strings_and_a_batch_may_be_empty(hvd):
 def test_collate_fn_pads_the_whole_batch(hvd):
     samples = [torch.ones(length) for length in (1, 2, 5, 3)]
     loader = DataLoader(samples, 4, collate_fn=torch.nn.utils.rnn.pad_sequence, **fork_workers(1))
+    assert_same(list(hvd.parallel_loader(loader)), list(loader))
+
+
+def test_samples_keep_sparse_tensors_and_subclasses(hvd):
+    samples = [(each.as_subclass(Boxes), each.to_sparse(), each) for each in torch.eye(4)]
+    assert_same(list(hvd.parallel_loader(DataLoader(samples, 4, collate_fn=list))), [samples])
+
+
+def test_type_registered_with_default_collate_is_collated_as_a_whole(hvd, monkeypatch):
+    def collate(batch, **_):
+        return {"longest": torch.tensor(max(map(len, batch)))}
+
+    monkeypatch.setitem(torch.utils.data._utils.collate.default_collate_fn_map, set, collate)
+    loader = DataLoader([(i, set(range(i))) for i in range(4)], 4)
     assert_same(list(hvd.parallel_loader(loader)), list(loader))
 
 

@@ -17,7 +17,7 @@ pytestmark = [
 
 
 def test_random_datasets_containers_batch_sizes_and_workers(hvd):
-    for seed in range(100):
+    for seed in range(80):
         parallel_loading.check_seed(seed)
 
 

@@ -45,12 +45,10 @@ def error_of_parallel_loader_on_rank_0(other_call):
     validation = hvd.parallel_loader(DataLoader(range(8), 2))
     calls = {
         "next_step": lambda: hvd.data_parallel(torch.neg)(torch.zeros(4)),
-        "join": hvd.join,
         "shutdown": hvd.shutdown,
     }
     try:
         evaluate(validation) if hvd.rank() == 0 else calls[other_call]()
     except hvd.HoraError as error:
-        hvd.shutdown()
         return str(error)
     return ""

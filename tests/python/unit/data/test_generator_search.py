@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import random
+import weakref
 from functools import partial
 from types import SimpleNamespace
 
@@ -62,4 +63,9 @@ def test_search_runs_no_code_of_the_dataset():
         def __getattr__(self, name):
             pytest.fail(f"the search has read {name}")
 
-    assert find_generators([Lazy(), random, random.SystemRandom()]) == []
+    class LazyList(list):
+        def __iter__(self):
+            pytest.fail("the search has loaded a sample")
+
+    dead = weakref.proxy(Lazy())
+    assert find_generators([Lazy(), LazyList(), dead, random, random.SystemRandom()]) == []
