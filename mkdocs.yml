@@ -37,6 +37,7 @@ nav:
       - guides/training.md
       - guides/dividing-a-model.md
       - guides/balancing.md
+      - guides/loading.md
       - guides/sharded-data.md
       - guides/verify.md
       - guides/collectives.md

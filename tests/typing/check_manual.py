@@ -31,6 +31,7 @@ GUIDES = [
     "docs/guides/training.md",
     "docs/guides/dividing-a-model.md",
     "docs/guides/balancing.md",
+    "docs/guides/loading.md",
     "docs/guides/sharded-data.md",
     "docs/reference/wrap-loader.md",
 ]

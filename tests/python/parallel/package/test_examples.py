@@ -77,6 +77,15 @@ def test_rare_classes(run_example):
     assert with_weights >= without + 0.4
 
 
+@pytest.mark.extended
+def test_image_files(run_example, monkeypatch):
+    pytest.importorskip("PIL")
+    monkeypatch.setattr(sys, "argv", ["21_image_files.py", "--epochs=2"])
+    first_loss, _, last_loss, accuracy = run_example("21_image_files.py")
+    assert last_loss < first_loss
+    assert accuracy >= 80
+
+
 @pytest.mark.usefixtures("servers")
 @pytest.mark.extended
 def test_straggler(run_example):

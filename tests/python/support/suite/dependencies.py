@@ -22,7 +22,7 @@ GROUPS = {
         r"missing \((apt-get install|tools/setup_system\.sh)|mpirun\S* is missing|PyPI's \w+ is not"
         r"|hora_\S+ is not built|built without Gloo|Java is not installed|scikit-learn"
         r"|needs (clang|matplotlib|nftables|strace)"
-        r"|No module named '(joblib|prometheus_client|safetensors|sklearn|torch|torchdata|uv)'",
+        r"|No module named '(PIL|joblib|prometheus_client|safetensors|sklearn|torch|torchdata|uv)'",
     ),
     "frameworks": ("make test-ecosystem", r"(?<!Java) is not installed|No module named"),
     "simulator": ("make test-cuda", r"finds no GPU|without the CUDA plugin|needs simulated GPUs"),
