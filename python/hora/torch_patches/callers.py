@@ -81,3 +81,9 @@ def is_in_reentrant_checkpoint() -> bool:
     codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
     files = (code.co_filename.replace("\\", "/") for code in codes if code.co_name == "backward")
     return any(file.endswith("torch/utils/checkpoint.py") for file in files)
+
+
+def is_in_jit_trace() -> bool:
+    """Returns whether ``torch.jit.trace`` is running, which includes its check of the trace."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_globals.get("__name__") == "torch.jit._trace" for frame, _ in frames)

@@ -51,8 +51,8 @@ class Division(NamedTuple):
             if whole.flags.c_contiguous:
                 return whole.take(keys, dim)
             # take() would first copy the whole array.
-            rows = numpy.moveaxis(whole, dim, 0)[numpy.asarray(keys, numpy.int64)]
-            return numpy.moveaxis(rows, 0, dim)
+            selected = numpy.moveaxis(whole, dim, 0)[numpy.asarray(keys, numpy.int64)]
+            return numpy.moveaxis(selected, 0, dim)
         return [whole[each] for each in keys]
 
     def view(self, whole: torch.Tensor, dim: int) -> torch.Tensor:

@@ -158,7 +158,7 @@ def _loader_of_root(module: nn.Module, load: Callable[..., Any]) -> Callable[...
         if isinstance(state_dict, Mapping) and _has_prefix(module, list(state_dict), ""):
             versions = getattr(state_dict, "_metadata", {})
             state_dict = OrderedDict((x.removeprefix(_PREFIX), y) for x, y in state_dict.items())
-            state_dict._metadata = {  # type: ignore[attr-defined]
+            state_dict._metadata = {
                 f"{path}.".removeprefix(_PREFIX).removesuffix("."): version
                 for path, version in versions.items()
                 if f"{path}.".startswith(_PREFIX)

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 pytestmark = [pytest.mark.once, pytest.mark.ranks(2), pytest.mark.torch_version]
+needs_trace = pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="there is no TorchScript")
 
 
 class Versioned(nn.Linear):
@@ -78,7 +79,7 @@ def divided_models(hvd):
     return [layer, nn.Sequential(copy.deepcopy(layer), nn.Tanh()), Centered(4, 2)]
 
 
-@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="PyTorch has no TorchScript")
+@needs_trace
 @pytest.mark.filterwarnings("error::torch.jit.TracerWarning", "ignore:.*is deprecated")
 def test_one_rank_alone_traces_the_undivided_function(hvd):
     rows = torch.randn(7, 4)
@@ -91,6 +92,7 @@ def test_one_rank_alone_traces_the_undivided_function(hvd):
             torch.testing.assert_close(traced(rows), expected)
 
 
+@needs_trace
 def test_traced_function_is_divided_again_afterwards(hvd):
     call = hvd.data_parallel(lambda rows: torch.ones_like(rows) * rows.shape[0])
     torch.jit.trace(call, torch.ones(6))
@@ -136,7 +138,7 @@ def test_compiled_model_stays_divided_and_compiles_once(hvd, order):
         call = torch.compile(hvd.data_parallel(model), backend=backend)
     else:
         compiled = torch.compile(model, backend=backend, fullgraph=True)
-        call = hvd.data_parallel(compiled if order == "inside" else lambda *x: compiled(*x))  # noqa: PLW0108
+        call = hvd.data_parallel(compiled if order == "inside" else lambda *x: compiled(*x)[:2])
     for step in range(3):
         rows = torch.randn(3 * hvd.size(), 5, 4)
         outputs, sizes = call(rows, [f"{step}.png"] * len(rows))

@@ -184,3 +184,15 @@ def test_diagnosis_recognizes_blocking_calls_of_pytorch(group: None) -> None:
     for name, action in actions.items():
         frames = (frame for stack in stacks_during(action) for frame in call_site._frames(stack))
         assert name in map(call_site._name_of, frames)
+
+
+@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="there is no TorchScript")
+@pytest.mark.filterwarnings("ignore:.*is deprecated")
+def test_jit_trace_is_found_also_while_it_checks_the_trace():
+    def function(values):
+        found.append((torch.jit.is_tracing(), callers.is_in_jit_trace()))
+        return -values
+
+    found = []
+    torch.jit.trace(function, torch.ones(2))
+    assert set(found) == {(True, True), (False, True)} and not callers.is_in_jit_trace()
