@@ -134,6 +134,14 @@ def _of_tensor(tensor: torch.Tensor) -> Fingerprint:
         tensor = tensor.int_repr()  # its chunks would need their own scales
     if not tensor.numel():
         return 0.0
+    if tensor.is_cpu and tensor.is_floating_point() and tensor.numel() <= _CHUNK:  # the usual case
+        short = _shortened(tensor.reshape(-1)).numpy(force=True)
+        if not math.isnan(result := _of_vector(short, tolerance_of(tensor))):
+            return result
+    return _of_chunks(tensor)
+
+
+def _of_chunks(tensor: torch.Tensor) -> Fingerprint:
     chunks = _chunks(tensor, _GPU_CHUNK if tensor.is_cuda else _CHUNK)
     if tensor.is_quantized:
         chunks = (each.dequantize() for each in chunks)

@@ -382,7 +382,9 @@ def _has_rows(value: Any, dim: int, size: int) -> bool:
 
 def _type_digest(values: Sequence[Any]) -> int:
     """Returns 0 unless all pieces have the same subclass or have their channels last."""
-    if not isinstance(values[0], torch.Tensor):
+    if isinstance(value := values[0], numpy.ndarray) or (
+        type(value) is torch.Tensor and value.is_contiguous()
+    ):
         return 0
     first, *others = [(subclass_of(each), channels_last_of(each)) for each in values]
     if first == (None, None) or any(each != first for each in others):
