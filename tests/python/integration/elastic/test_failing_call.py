@@ -21,6 +21,7 @@ def run(folder, mode):
     return launched.run("--no-prefix", *command, python=forked_python(), timeout_s=300, check=False)
 
 
+@pytest.mark.allow_stderr("device fault in")
 def test_other_ranks_recover_with_the_weights_of_one_process(tmp_path):
     result = run(tmp_path, "ONCE")
     assert result.exit_code == 0, result.stderr
