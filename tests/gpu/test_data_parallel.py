@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
 from support.training import divided_programs
@@ -86,6 +88,31 @@ def test_cut_labels_raise_at_once_or_without_a_mask_on_the_gpu_in_the_next_call(
     call(mask, labels)
     with pytest.raises(hvd.UsageError, match="in an earlier call, labels has both -100 and other"):
         next_call(hvd)
+    next_call(hvd)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_training_skips_a_batch_whose_backward_pass_fails_on_one_rank(hvd, is_wrapped):
+    def run_out_of_memory(_):
+        raise torch.OutOfMemoryError("out of memory")
+
+    def forward(rows, fails):
+        hidden = model[0](rows)
+        if fails and hvd.rank() == 1:
+            hidden.register_hook(run_out_of_memory)
+        return model[1](hidden)
+
+    single = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 2))
+    model, inputs = copy.deepcopy(single).cuda(), torch.randn(5, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = hvd.wrap_optimizer(optimizer, model) if is_wrapped else optimizer
+    with pytest.raises(torch.OutOfMemoryError):
+        hvd.data_parallel(forward)(inputs.cuda(), True).sum().backward()
+    hvd.data_parallel(forward)(inputs.cuda(), False).sum().backward()
+    single(inputs).sum().backward()
+    for actual, expected in zip(model.parameters(), single.parameters(), strict=True):
+        torch.testing.assert_close(actual.grad.cpu(), expected.grad)
+    optimizer.step()
     next_call(hvd)
 
 

@@ -68,6 +68,19 @@ def test_training_without_a_wrapped_optimizer(hvd, update, rows):
     assert_like_one_process(hvd, network(), script)
 
 
+@pytest.mark.filterwarnings("error")
+def test_plain_optimizer_after_a_wrapped_one_is_gone(hvd):
+    def script(model, divide):
+        if divide is hvd.data_parallel:
+            wrapped(hvd, model)
+            gc.collect()
+        divide(model)(inputs).square().mean().backward()
+        torch.optim.SGD(model.parameters(), lr=0.1).step()
+
+    inputs = torch.randn(7, 3)
+    assert_like_one_process(hvd, network(), script)
+
+
 def test_copy_and_teacher_beside_a_wrapped_optimizer(hvd):
     def script(model, divide):
         _optimizer = wrapped(hvd, model) if divide is hvd.data_parallel else None
