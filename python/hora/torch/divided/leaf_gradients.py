@@ -6,6 +6,7 @@ its gradients to the shards by then.
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
@@ -58,7 +59,8 @@ def _is_sharded(leaf: torch.Tensor) -> bool:
     if type(leaf) not in PLAIN_TYPES:
         return type(leaf).__module__.startswith("torch.distributed.")
     is_freed = leaf.layout is torch.strided and not leaf.untyped_storage().nbytes()
-    return is_freed or hasattr(leaf, "_is_flat_param")
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    return is_freed or (fsdp is not None and isinstance(leaf, fsdp.FlatParameter))
 
 
 class PendingLeaves:
@@ -162,8 +164,11 @@ def _average(matches: Sequence[Match], current: Pass) -> None:
     for each in means:
         groups[each.device, each.dtype].append(each)
     options = Options(ALLREDUCE, reduce_op=ReduceOp.AVERAGE)
-    names = (f"data_parallel.leaves.grad.{index}" for index in range(len(groups)))
-    wait_all([start_group_in_place(x, y, options) for x, y in zip(names, groups.values())])  # noqa: B905
+    handles = [
+        start_group_in_place(f"data_parallel.leaves.grad.{index}", group, options)
+        for index, group in enumerate(groups.values())
+    ]
+    wait_all(handles)
     with torch.enable_grad():
         results = as_shared(means, own, current)
     for (leaf, sparse_dim), result in zip(matches, results, strict=True):

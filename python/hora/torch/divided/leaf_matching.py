@@ -58,7 +58,9 @@ def match_leaves(readable: Sequence[torch.Tensor], reached: Sequence[torch.Tenso
         MismatchError: A rank cannot find a parameter that another rank has reached.
     """
     reached_ids = set(map(id, reached))
-    listed = [x for x in readable if isinstance(x, nn.Parameter) and not is_lazy(x)]
+    listed: list[torch.Tensor] = [
+        x for x in readable if isinstance(x, nn.Parameter) and not is_lazy(x)
+    ]
     unlisted = {id(each): each for each in (*readable, *reached) if not is_lazy(each)}
     for each in listed:
         del unlisted[id(each)]
@@ -74,7 +76,7 @@ def match_leaves(readable: Sequence[torch.Tensor], reached: Sequence[torch.Tenso
     columns = [[_State(*x) for x, count in runs for _ in range(count)] for _, _, runs in distinct]
     groups = [(leaf, [each[i] for each in columns]) for i, leaf in enumerate(listed)]
     lists = [
-        [_Other(*x, y) for x, y in zip(each[1], column[len(listed) :], strict=True)]
+        [_Other._make((*x, y)) for x, y in zip(each[1], column[len(listed) :], strict=True)]
         for each, column in zip(distinct, columns, strict=True)
     ]
     position = next(i for i, each in enumerate(distinct) if repr(each) == repr(own))

@@ -59,11 +59,11 @@ def error_of(reports: Sequence[Report], own: Exception | None) -> Exception | No
             add_note(error, f"hora: the divided call has raised on {ranks_text(failures)}")
         return error
     if any(each.place == GRADIENT_PLACE for each in reports):
-        ranks = [rank for rank, each in enumerate(reports) if each.place == GRADIENT_PLACE]
+        callers = [rank for rank, each in enumerate(reports) if each.place == GRADIENT_PLACE]
         return MismatchError(
-            f"data_parallel: {ranks_text(ranks)} called torch.autograd.grad through a divided "
+            f"data_parallel: {ranks_text(callers)} called torch.autograd.grad through a divided "
             f"call, while the other ranks made their next call. {GRADIENT_REMEDY}",
-            ranks=ranks,
+            ranks=callers,
         )
     for rank, other in enumerate(reports):
         if other.place != reports[0].place:

@@ -129,9 +129,9 @@ def test_leaves_that_only_some_ranks_reach(hvd, holder):
     def script(experts, divide):
         trainer = types.SimpleNamespace(experts=list(experts))
         call = {
-            "closure": lambda x: divide(lambda rows: routed(experts, rows))(x),  # noqa: PLW0108
+            "closure": divide(lambda rows: routed(experts, rows)),
             "argument": partial(divide(routed), experts),
-            "attribute": lambda x: divide(lambda rows: routed(trainer.experts, rows))(x),  # noqa: PLW0108
+            "attribute": divide(lambda rows: routed(trainer.experts, rows)),
             "partial": divide(partial(routed, experts)),
         }[holder]
         for rows in inputs, inputs.flip(0):
