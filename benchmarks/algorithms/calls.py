@@ -15,6 +15,7 @@ import hora.torch as hvd
 import torch
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.cluster.network import sent_bytes
@@ -55,9 +56,15 @@ def training_step(variant: str) -> Call:
     if variant in CODECS:
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **CODECS[variant])
     else:
-        model = DistributedDataParallel(model, process_group=process_group("gloo"))
+        # With several buckets, the callbacks of powerSGD_hook deadlock on Gloo. An explicit size
+        # also applies to the first bucket.
+        options = {"bucket_cap_mb": 25} if variant == "DDP PowerSGD" else {}
+        model = DistributedDataParallel(model, process_group=process_group("gloo"), **options)
         if variant == "DDP fp16":
             model.register_comm_hook(None, fp16_compress_hook)
+        elif variant == "DDP PowerSGD":
+            state = PowerSGDState(model.process_group, 2, start_powerSGD_iter=2)
+            model.register_comm_hook(state, powerSGD_hook)
 
     def step() -> None:
         optimizer.zero_grad()

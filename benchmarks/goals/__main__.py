@@ -31,6 +31,7 @@ from benchmarks.goals import (
     many_core_goals,
     network_goals,
     packing_goals,
+    peer_option_goals,
     recovery_goals,
     report,
     results,
@@ -63,6 +64,7 @@ SUITES = {
     ),
     "data_parallel": goals_of(balance_goals, data_parallel_goals),
     "autocast": goals_of(autocast_goals),
+    "peer_options": goals_of(peer_option_goals),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
 }
@@ -71,6 +73,7 @@ GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()
 PUBLISHED = [
     *SUITES["data_parallel"],
     *SUITES["autocast"],
+    *SUITES["peer_options"],
     *(
         "T16",
         "T14",

@@ -1,26 +1,23 @@
-"""The fine-tuning steps on texts of different lengths. The functions run on the ranks.
-
-Dropout is off, so that the weights of all variants are comparable.
-"""
+"""The fine-tuning steps on rows of different lengths. The functions run on the ranks."""
 
 from __future__ import annotations
 
+import contextlib
 import copy
-import functools
 import re
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import hora.torch as hvd
 import torch
-from hora import _core
+from hora.torch.divided.costs import divide_by_cost
 from torch import nn
-from torch.nn.utils.rnn import pad_sequence
 
 from benchmarks.goals import scaling_steps, text_lengths, worker
+from benchmarks.goals.balance_models import TASKS, Rows, load_model, make_optimizer, random_rows
 from benchmarks.goals.results import (
     AUTO_SHARES,
     BOTH_OPTIONS,
@@ -30,35 +27,28 @@ from benchmarks.goals.results import (
     GROUPED,
     MASKED,
     ONE_PROCESS_MASKED,
+    ONE_PROCESS_SORTED,
     REBALANCED,
+    SORTED_PASSES,
+    UNEQUAL_DDP,
+    UNEQUAL_PARTS,
+    UNPADDED,
 )
 
-ENCODER = "MiniLM"
-DECODER = "DistilGPT-2"
-CHECKPOINTS = {ENCODER: "sentence-transformers/all-MiniLM-L6-v2", DECODER: "distilbert/distilgpt2"}
-# A fork server imports these modules once for all ranks.
-MODULES = (
-    "transformers.models.auto.modeling_auto",
-    "transformers.models.bert.modeling_bert",
-    "transformers.models.gpt2.modeling_gpt2",
-    "transformers.trainer_pt_utils",
-)
-WARMUP_STEPS = 2  # on the shortest texts; DDP rebuilds its buckets in the second step
+WARMUP_STEPS = 2  # on the shortest rows; DDP rebuilds its buckets in the second step
 SETTLING_STEPS = 10  # of shares="auto"
-IGNORED = -100  # the label of padding
-DDP_VARIANTS = (DDP_ON_GLOO, REBALANCED, GROUPED)
-_MASK = {"mask": "attention_mask"}
+DDP_VARIANTS = (DDP_ON_GLOO, REBALANCED, GROUPED, UNEQUAL_DDP)
+_MASK = {"mask": True}  # stands for the task's options
 # The options of each variant that uses data_parallel.
 OPTIONS: dict[str, dict[str, Any]] = {
     DIVIDED: {},
+    UNPADDED: {},
     MASKED: _MASK,
     ONE_PROCESS_MASKED: _MASK,
     AUTO_SHARES: {"shares": "auto"},
     BOTH_OPTIONS: _MASK | {"shares": "auto"},
     **{name: {"shares": shares} for name, shares in FIXED_SHARES.items()},
 }
-
-Texts = list[torch.Tensor]  # the tokens of each row
 
 _models: list[nn.Module] = []  # that of the current row, which outlasts its step
 
@@ -71,125 +61,115 @@ class Case:
     lengths: str  # a kind of text_lengths.py
     batch_size: int  # of all ranks together
     turns: int
-    is_tiny: bool = False  # whether a tiny random model replaces the pretrained one
+    is_tiny: bool = False  # whether a tiny random model replaces the real one
+    passes: int = 1  # the backward passes of a rank's step with batch_rebalance
 
     @property
     def name(self) -> str:
         return f"{self.model}, {self.lengths}, batch {self.batch_size}"
 
+    def row_lengths(self, count: int, variant: str = "") -> list[list[tuple[int, ...]]]:
+        """Returns the lengths of a variant's rows in ``count`` batches."""
+        if variant == GROUPED:
+            batches = text_lengths.grouped_batches(self.lengths, self.batch_size, count)
+            return [list(zip(batch)) for batch in batches]
+        rows = text_lengths.random_rows(self.lengths, self.batch_size, count)
+        return list(map(text_lengths.evened, rows)) if variant == UNPADDED else rows
 
-def load_model(name: str, is_tiny: bool) -> nn.Module:
-    """Returns ``ENCODER`` with a head for two classes, or ``DECODER``, equal on all ranks."""
-    import transformers
-
-    transformers.logging.set_verbosity_error()
-    transformers.logging.disable_progress_bar()
-    torch.manual_seed(0)
-    if name == ENCODER:
-        kind, config = transformers.BertForSequenceClassification, transformers.BertConfig
-        sizes = {"vocab_size": 64, "intermediate_size": 8}
-    else:
-        kind, config = transformers.GPT2LMHeadModel, transformers.GPT2Config
-        sizes = {"vocab_size": 64}
-    if is_tiny:
-        return kind(
-            config(hidden_size=8, num_hidden_layers=1, num_attention_heads=1, **sizes)
-        ).eval()
-    return kind.from_pretrained(CHECKPOINTS[name], local_files_only=True, use_kernels=False).eval()
+    def warmup_lengths(self) -> list[list[tuple[int, ...]]]:
+        """Returns the lengths of the rows that precede the timed batches."""
+        row = tuple(text_lengths.MIN_LENGTH for _ in self.row_lengths(1)[0][0])
+        return [[row] * self.batch_size] * WARMUP_STEPS
 
 
-def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
-    # With the default eps, Adam would magnify the rounding of gradients that are almost zero.
-    return torch.optim.AdamW(model.parameters(), 2e-5, eps=1e-5, fused=True)
+Step = Callable[[Case, Rows], None]
 
 
-def _random_texts(model: nn.Module, batches: Sequence[Sequence[int]]) -> list[Texts]:
-    generator = torch.Generator().manual_seed(0)
-    tokens = functools.partial(torch.randint, 1, model.config.vocab_size, generator=generator)
-    return [[tokens((length,)) for length in batch] for batch in batches]
+def _loss_function(name: str, model: Any, variant: str = "") -> Callable[[Rows], Any]:
+    if (options := OPTIONS.get(variant)) is None:
+        return TASKS[name].make_loss(model, lambda function: function)
+    options = options | TASKS[name].mask_options if "mask" in options else options
+    return TASKS[name].make_loss(model, hvd.data_parallel(**options))
 
 
-def _loss_function(name: str, model: Any, options: dict[str, Any] | None) -> Callable[[Texts], Any]:
-    """Returns a function that pads texts and returns their loss. ``options`` divide its call."""
+def _pieces_of(case: Case, variant: str, rows: Rows, rank: int, ranks: int) -> list[Rows]:
+    """Returns the rows that a rank pads and computes together."""
+    lengths = list(map(TASKS[case.model].positions, rows))
+    if variant == REBALANCED:
+        from transformers.trainer_pt_utils import BatchRebalanceSampler as Sampler
 
-    def divided(function: Any, *padded: str) -> Any:
-        if options is None:
-            return function
-        return hvd.data_parallel(function, padded=padded if "mask" in options else (), **options)
-
-    def next_token_loss(input_ids: Any, attention_mask: Any, labels: Any) -> Any:
-        output = model(input_ids, attention_mask=attention_mask, labels=labels, use_cache=False)
-        return hvd.batch_mean(output.loss, (labels[:, 1:] != IGNORED).sum())
-
-    if name == ENCODER:
-        call = divided(model, "input_ids")
-    else:
-        call = divided(next_token_loss, "input_ids", "labels")
-
-    def loss_of(texts: Texts) -> Any:
-        tokens = pad_sequence(texts, batch_first=True)
-        mask = tokens != 0
-        if name == DECODER:
-            return call(tokens, mask, tokens.where(mask, IGNORED))
-        logits = call(input_ids=tokens, attention_mask=mask).logits
-        return nn.functional.cross_entropy(logits, tokens[:, 0] % 2)
-
-    return loss_of
+        sampler = Sampler(lengths, len(rows), ranks, case.passes, shuffle=False, rank=rank)
+        return [[rows[index] for index in piece] for piece in sampler]
+    if variant == MASKED:
+        order, runs = divide_by_cost([lengths], [1], [1.0] * ranks, None)
+        indices = iter(order)
+        pieces = [(owner, [rows[next(indices)] for _ in range(size)]) for owner, size in runs]
+        return [piece for owner, piece in pieces if owner == rank]
+    if variant == ONE_PROCESS_SORTED:
+        ordered, size = sorted(rows, key=TASKS[case.model].positions), len(rows) // SORTED_PASSES
+        return [ordered[first : first + size] for first in range(0, len(rows), size)]
+    if variant == UNEQUAL_DDP:
+        first = sum(UNEQUAL_PARTS[:rank])
+        return [rows[first : first + UNEQUAL_PARTS[rank]]]
+    return [rows[rank::ranks]]
 
 
-def _ddp_part(variant: str, texts: Texts, rank: int, ranks: int) -> Texts:
-    if variant != REBALANCED:
-        return texts[rank::ranks]
-    from transformers.trainer_pt_utils import BatchRebalanceSampler
+def _make_step(variant: str, name: str, module: nn.Module) -> tuple[Step, torch.optim.Optimizer]:
+    optimizer = make_optimizer(module)
+    model, optimizer = scaling_steps.distribute(module, optimizer, gradient_as_bucket_view=True)
+    loss_of = _loss_function(name, model, variant)
+    rank, ranks = (worker.rank, worker.size) if variant in DDP_VARIANTS else (0, 1)
+    no_sync = getattr(model, "no_sync", contextlib.nullcontext)
 
-    lengths = list(map(len, texts))
-    sampler = BatchRebalanceSampler(lengths, len(texts), ranks, 1, shuffle=False, rank=rank)
-    return [texts[index] for index in next(iter(sampler))]
-
-
-def _loss_terms(name: str, texts: Texts) -> int:
-    return len(texts) if name == ENCODER else sum(len(each) - 1 for each in texts)
-
-
-def _make_step(case: Case, variant: str, module: nn.Module) -> Callable[[Texts], None]:
-    model, optimizer = scaling_steps.distribute(module, make_optimizer(module))
-    loss_of = _loss_function(case.model, model, OPTIONS.get(variant))
-
-    def step(texts: Texts) -> None:
-        if variant in DDP_VARIANTS:  # the weight gives DDP the gradients of one process
-            part = _ddp_part(variant, texts, worker.rank, worker.size)
-            share = _loss_terms(case.model, part) / _loss_terms(case.model, texts)
-            loss = loss_of(part) * (worker.size * share)
-        else:
-            loss = loss_of(texts)
-        loss.backward()
+    def step(case: Case, rows: Rows) -> None:
+        pieces = [rows] if variant in OPTIONS else _pieces_of(case, variant, rows, rank, ranks)
+        terms = TASKS[name].loss_terms
+        for piece in pieces:
+            # This weight gives the gradients of the whole batch.
+            weight = ranks * sum(map(terms, piece)) / sum(map(terms, rows))
+            with contextlib.nullcontext() if piece is pieces[-1] else no_sync():
+                (loss_of(piece) * weight).backward()
         optimizer.step()
         optimizer.zero_grad()
 
-    if OPTIONS.get(variant, {}).get("shares") == "auto":
-        # These steps are consecutive, because the turns of other variants count as a rank's work.
-        initial = copy.deepcopy(module.state_dict())
-        batches = text_lengths.random_batches(case.lengths, case.batch_size, SETTLING_STEPS)
-        for texts in _random_texts(module, batches):
-            step(texts)
-        module.load_state_dict(initial)
-        optimizer.state.clear()
-    return step
+    return step, optimizer
 
 
 def prepare(case: Case, variant: str, threads: int = 1) -> None:
     """Selects the step of a variant after its warmup. Each step takes the next batch."""
     _models[:] = [module := load_model(case.model, case.is_tiny)]
     torch.set_num_threads(threads)
-    step = _make_step(case, variant, module)
-    make = text_lengths.grouped_batches if variant == GROUPED else text_lengths.random_batches
-    warmup = [[text_lengths.MIN_LENGTH] * case.batch_size] * WARMUP_STEPS
-    lengths = [*warmup, *make(case.lengths, case.batch_size, case.turns)]
-    batches = iter(_random_texts(module, lengths))
-    for _ in warmup:
-        step(next(batches))
-    scaling_steps.select_training(lambda: step(next(batches)), module)
+    step, optimizer = _make_step(variant, case.model, module)
+    if OPTIONS.get(variant, {}).get("shares") == "auto":
+        # These steps are consecutive, because the turns of other variants count as a rank's work.
+        initial = copy.deepcopy(module.state_dict())
+        for rows in random_rows(case.model, module, case.row_lengths(SETTLING_STEPS)):
+            step(case, rows)
+        module.load_state_dict(initial)
+        optimizer.state.clear()
+        del initial
+    lengths = [*case.warmup_lengths(), *case.row_lengths(case.turns, variant)]
+    batches = iter(random_rows(case.model, module, lengths))
+    for _ in range(WARMUP_STEPS):
+        step(case, next(batches))
+    scaling_steps.select_training(lambda: step(case, next(batches)), module)
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak of the resident memory
+
+
+def time_passes(case: Case, counts: Sequence[int]) -> list[list[float]]:
+    """Returns the times of ``batch_rebalance`` on each batch, for each number of passes."""
+    _models[:] = [module := load_model(case.model, case.is_tiny)]
+    step, _ = _make_step(REBALANCED, case.model, module)
+    for rows in random_rows(case.model, module, case.warmup_lengths()):
+        step(case, rows)
+    seconds: dict[int, list[float]] = {count: [] for count in counts}
+    batches = random_rows(case.model, module, case.row_lengths(case.turns))
+    for index, rows in enumerate(batches):
+        for count in counts[:: -1 if index % 2 else 1]:
+            start = time.perf_counter()
+            step(replace(case, passes=count), rows)
+            seconds[count].append(time.perf_counter() - start)
+    return list(seconds.values())
 
 
 def peak_megabytes() -> float:
@@ -202,25 +182,20 @@ def save_weights(path: str) -> None:
 
 
 def distance_from(path: str) -> float:
-    """Returns the largest difference between a weight and the saved one."""
+    """Returns the largest difference between a weight and the saved one.
+
+    It is relative for weights above 1, because the last bit of T5's largest ones exceeds a step.
+    """
     pairs = zip(_models[0].parameters(), torch.load(path, mmap=True), strict=True)
-    return max((own.detach() - saved).abs().max().item() for own, saved in pairs)
-
-
-def _pieces_of(variant: str, texts: Texts, rank: int, ranks: int) -> list[Texts]:
-    if variant != MASKED:
-        return [_ddp_part(variant, texts, rank, ranks)]
-    order, runs = _core.divide_by_cost(list(map(len, texts)), [1.0] * ranks, None)
-    rows = iter(order)
-    pieces = [(owner, [texts[next(rows)] for _ in range(size)]) for owner, size in runs]
-    return [piece for owner, piece in pieces if owner == rank]
+    distances = ((own.detach() - saved).abs() / saved.abs().clamp(min=1) for own, saved in pairs)
+    return torch.stack([each.max() for each in distances]).max().item()
 
 
 def prepare_pieces(case: Case) -> None:
     """Loads and warms up the model for ``time_pieces``."""
     _models[:] = [module := load_model(case.model, case.is_tiny)]
-    (texts,) = _random_texts(module, [[text_lengths.MIN_LENGTH] * case.batch_size])
-    _loss_function(case.model, module, None)(texts).backward()
+    rows = random_rows(case.model, module, case.warmup_lengths())[0]
+    _loss_function(case.model, module)(rows).backward()
 
 
 def time_pieces(case: Case, variant: str, turn: int, ranks: int) -> list[float]:
@@ -229,12 +204,11 @@ def time_pieces(case: Case, variant: str, turn: int, ranks: int) -> list[float]:
     The real ranks divide the ranks of that job among them, and do not communicate.
     """
     (module,) = _models
-    loss_of = _loss_function(case.model, module, None)
-    lengths = text_lengths.random_batches(case.lengths, case.batch_size, case.turns)[turn]
-    (texts,) = _random_texts(module, [lengths])
+    loss_of = _loss_function(case.model, module)
+    (rows,) = random_rows(case.model, module, [case.row_lengths(case.turns)[turn]])
     seconds = []
     for rank in range(worker.rank, ranks, worker.size):
-        pieces = _pieces_of(variant, texts, rank, ranks)
+        pieces = _pieces_of(case, variant, rows, rank, ranks)
         module.zero_grad()
         start = time.perf_counter()
         sum(map(loss_of, pieces)).backward()

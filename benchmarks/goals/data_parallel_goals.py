@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from benchmarks.goals import loader_steps, loading_steps
 from benchmarks.goals.balance_goals import ONE_HOST, download, start_variants
-from benchmarks.goals.balance_steps import ENCODER
+from benchmarks.goals.balance_models import ENCODER
 from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec, Link
 from benchmarks.goals.loading_steps import Case
 from benchmarks.goals.measure import Bench, Variant, goal

@@ -17,20 +17,42 @@ from benchmarks.goals.results import (
     NO_COMMUNICATION,
     ONE_PROCESS,
     ONE_PROCESS_MASKED,
+    ONE_PROCESS_SORTED,
+    PASSES,
     REBALANCED,
+    UNEQUAL_DDP,
+    UNPADDED,
     WRAPPED_LOADER,
     Row,
     Tables,
+    best_passes,
     format_value,
 )
 
+_ONE_HOST = ("encoder", "decoder", "translation", "speech")
+_REBALANCED = (*_ONE_HOST, "encoder-hosts", "eight-ranks")
 TABLES = {
-    "encoder", "encoder-memory", "encoder-distance", "decoder", "decoder-memory",
-    "decoder-distance", "encoder-hosts", "eight-ranks", "slow-rank", "balanced", "loading",
-    "loading-time", "call-share", "whole-batch-added", "autocast", "autocast-bytes",
+    *_REBALANCED, *(f"{x}-passes" for x in _REBALANCED),
+    *(f"{x}-{y}" for x in _ONE_HOST for y in ("memory", "distance")),
+    "slow-rank", "balanced", "loading", "loading-time", "call-share", "whole-batch-added",
+    "autocast", "autocast-bytes",
 }  # fmt: skip
+# The subject of each goal's main table.
+_SUBJECTS = {
+    "encoder": "MiniLM on one host",
+    "decoder": "DistilGPT-2",
+    "translation": "T5-small",
+    "speech": "wav2vec2",
+    "encoder-hosts": "MiniLM on two hosts",
+    "eight-ranks": "8 ranks",
+    "slow-rank": "a slow rank",
+    "balanced": "equal lengths and ranks",
+    "whole-batch-added": "the time that a call adds",
+    "loading": "loading whole batches",
+}
 _LENGTH_VARIANTS = (
-    DDP_ON_GLOO, ONE_PROCESS, ONE_PROCESS_MASKED, GROUPED, REBALANCED, DIVIDED, MASKED,
+    DDP_ON_GLOO, ONE_PROCESS, ONE_PROCESS_SORTED, ONE_PROCESS_MASKED, GROUPED, REBALANCED, DIVIDED,
+    MASKED, UNPADDED,
 )  # fmt: skip
 
 
@@ -53,6 +75,20 @@ def _times(rows: dict[str, Row], names: Sequence[str], own: str, other: str) -> 
         for case, row in rows.items()
     )
     return table(["Step", *names, f"{own} against {other}"], lines)
+
+
+def _lengths(tables: Tables, *names: str) -> str:
+    """Returns the times on rows of different lengths, with the passes of ``batch_rebalance``."""
+    others = (REBALANCED, UNPADDED)
+    lines = []
+    for name in names:
+        for case, row in tables.get(name, {}).items():
+            cells = {each: _time_cell(row, each) for each in _LENGTH_VARIANTS}
+            cells[REBALANCED] += f", {best_passes(tables, name, case)}"
+            differences = (difference_cell(row, MASKED, other) for other in others)
+            lines.append([case, *cells.values(), *differences])
+    headings = (f"{MASKED} against {x}" for x in (REBALANCED, UNPADDED.lower()))
+    return table(["Step", *_LENGTH_VARIANTS, *headings], lines)
 
 
 def _values(
@@ -78,11 +114,26 @@ def _with_margin(row: Row, name: str) -> str:
 
 
 def _slow_rank(rows: dict[str, Row]) -> str:
-    names = (DDP_ON_GLOO, ONE_PROCESS, *FIXED_SHARES, AUTO_SHARES)
+    names = (DDP_ON_GLOO, UNEQUAL_DDP, ONE_PROCESS, *FIXED_SHARES, AUTO_SHARES)
     return "".join(
         _times({case: row}, names, AUTO_SHARES, min(FIXED_SHARES, key=row.values.__getitem__))
         for case, row in rows.items()
     )
+
+
+def origins(tables: Tables) -> str:
+    """Returns the release, the machine and the software, with their subjects if they differ."""
+    found = sorted({row.origin for rows in tables.values() for row in rows.values()})
+    sentences = []
+    for origin in found:
+        subjects = [
+            subject
+            for name, subject in _SUBJECTS.items()
+            if any(row.origin == origin for row in tables.get(name, {}).values())
+        ]
+        listed = f": {', '.join(subjects)}" if subjects and len(found) > 1 else ""
+        sentences.append(f"Measured with {origin}{listed}.")
+    return "\n\n".join(sentences)
 
 
 def blocks(tables: Tables) -> dict[str, str]:
@@ -91,19 +142,18 @@ def blocks(tables: Tables) -> dict[str, str]:
     def rows(*names: str) -> dict[str, Row]:
         return _rows(tables, *names)
 
-    def lengths(*names: str) -> str:
-        return _times(rows(*names), _LENGTH_VARIANTS, MASKED, REBALANCED)
-
     loaders = (DDP_ON_GLOO, WRAPPED_LOADER, DIVIDED)
     senders = (DDP_ON_GLOO, GLOO_BF16, "hora", DIVIDED)
-    memory = rows("encoder-memory", "decoder-memory")
-    distances = rows("encoder-distance", "decoder-distance")
+    memory = rows(*(f"{name}-memory" for name in _ONE_HOST))
+    distances = rows(*(f"{name}-distance" for name in _ONE_HOST))
+    passes = rows(*(f"{name}-passes" for name in _REBALANCED))
     added = rows("whole-batch-added")
     calls = list(dict.fromkeys(name for row in added.values() for name in row.values))
     return {
-        "lengths": lengths("encoder", "decoder"),
-        "lengths-hosts": lengths("encoder-hosts"),
-        "eight-ranks": lengths("eight-ranks"),
+        "lengths": _lengths(tables, *_ONE_HOST),
+        "lengths-hosts": _lengths(tables, "encoder-hosts"),
+        "eight-ranks": _lengths(tables, "eight-ranks"),
+        "lengths-passes": _values(REBALANCED, passes, list(PASSES), _plain),
         "lengths-memory": _values("Peak memory", memory, _LENGTH_VARIANTS, _plain),
         "lengths-distance": _values("Distance", distances, _LENGTH_VARIANTS, _distance),
         "slow-rank": _slow_rank(rows("slow-rank")),

@@ -168,7 +168,8 @@ class JobPool(ExitStack):
 def _command(spec: JobSpec, *horarun_options: str) -> list[str]:
     python = spec.python or sys.executable
     if spec.is_horovod:  # unbound, the spinning background threads of two ranks may share a core
-        return _horovod_command("-bind-to", "core", "-n", str(sum(spec.ranks)))
+        command = _horovod_command("-bind-to", "core", "-n", str(sum(spec.ranks)))
+        return ["env", *map("=".join, spec.variables), *command]
     if spec.mpi:
         return [*peers.mpiexec(spec.mpi), "-n", str(sum(spec.ranks)), python, *WORKER]
     variables = [f"PYTHONPATH={peers.python_path(*spec.packages)}", "GLOO_SOCKET_IFNAME=lo"]

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
-from benchmarks.goals import balance_steps, models, scaling_steps
+from benchmarks.goals import balance_models, models, scaling_steps
 from benchmarks.goals.loader_steps import endless
 from benchmarks.goals.results import DDP_ON_GLOO, DIVIDED, WRAPPED_LOADER
 from benchmarks.goals.sentences import labeled_sentences
@@ -74,7 +74,7 @@ def _decode(pixels: int, paths: list[Path]) -> tuple[tuple[torch.Tensor, ...], t
 def _texts_and_collation() -> tuple[list[tuple[str, int]], Callable[..., Any]]:
     from transformers import AutoTokenizer
 
-    checkpoint = balance_steps.CHECKPOINTS[balance_steps.ENCODER]
+    checkpoint = balance_models.CHECKPOINTS[balance_models.ENCODER]
     tokenizer = AutoTokenizer.from_pretrained(checkpoint, local_files_only=True)
     groups = zip(*[iter(labeled_sentences())] * SENTENCES_PER_TEXT, strict=False)
     texts = [(" ".join(line for line, _ in group), group[0][1] % 2) for group in groups]
@@ -94,8 +94,8 @@ def prepare(case: Case, variant: str, folder: str) -> None:
         optimizer = models.SGD(module.parameters())
         samples, collate = sorted(Path(folder).iterdir()), functools.partial(_decode, case.pixels)
     else:
-        module = balance_steps.load_model(balance_steps.ENCODER, is_tiny=False)
-        optimizer = balance_steps.make_optimizer(module)
+        module = balance_models.load_model(balance_models.ENCODER, is_tiny=False)
+        optimizer = balance_models.make_optimizer(module)
         samples, collate = _texts_and_collation()
     model, optimizer = scaling_steps.distribute(module, optimizer)
     sampler = DistributedSampler(samples, shuffle=False) if variant == DDP_ON_GLOO else None

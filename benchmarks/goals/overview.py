@@ -15,10 +15,13 @@ from benchmarks.goals.results import (
     GROUPED,
     MASKED,
     ONE_PROCESS,
+    ONE_PROCESS_SORTED,
     REBALANCED,
     ROOT,
+    UNEQUAL_DDP,
     Row,
     Tables,
+    best_passes,
     load,
     path_of,
 )
@@ -30,6 +33,8 @@ ALTERNATIVES = {
     REBALANCED: "batch_rebalance",
     GROUPED: "grouping, which changes the weights",
     ONE_PROCESS: "one process",
+    ONE_PROCESS_SORTED: "one process",
+    UNEQUAL_DDP: "DDP with unequal parts",
     GLOO_BF16: "bf16_compress_hook",
     "Horovod": "Horovod, on an older PyTorch",
 }
@@ -69,6 +74,9 @@ CASES = (
         for link in ("1 Gbit/s", "10 Gbit/s")
     ),
 )
+# The chart starts with the cases of mask, among which are all rows of these tables.
+WHOLE_TABLES = ("translation", "speech")
+SHOWN_TABLES = {*WHOLE_TABLES, *(case.table for case in CASES)}
 
 
 def saved_tables() -> Tables:
@@ -79,7 +87,13 @@ def saved_tables() -> Tables:
 
 def measured_cases(tables: Tables) -> dict[Case, Row]:
     """Returns the row of each case that has been measured."""
-    rows = {case: tables.get(case.table, {}).get(case.row) for case in CASES}
+    further = (
+        Case(f"{row.rpartition(', batch')[0]}\nmask", name, row, MASKED)
+        for name in WHOLE_TABLES
+        for row in tables.get(name, {})
+    )
+    cases = sorted((*CASES, *further), key=lambda case: case.column != MASKED)
+    rows = {case: tables.get(case.table, {}).get(case.row) for case in cases}
     return {case: row for case, row in rows.items() if row}
 
 
@@ -87,6 +101,11 @@ def _peers_of(row: Row) -> list[str]:
     """Returns the columns of DDP and, if the row has any, of the fastest alternative."""
     measured = sorted(row.values.keys() & ALTERNATIVES, key=row.values.__getitem__)
     return [DDP_ON_GLOO, *measured[:1]]
+
+
+def _label_of(tables: Tables, case: Case, peer: str) -> str:
+    passes = f", {best_passes(tables, case.table, case.row)}" if peer == REBALANCED else ""
+    return f" ({ALTERNATIVES[peer]}{passes})" if peer in ALTERNATIVES else ""
 
 
 def _restart_sentence(tables: Tables) -> str:
@@ -125,7 +144,7 @@ def draw_chart(tables: Tables, target: Path) -> None:
             position = line + 0.4 * (index - (len(peers) - 1) / 2)
             axes.barh(position, speed - 1, height=0.38, left=1, color=color, alpha=opacity)
             axes.annotate(
-                f"{text} ({ALTERNATIVES[peer]})" if peer in ALTERNATIVES else text,
+                text + _label_of(tables, case, peer),
                 (max(speed, 1), position),
                 xytext=(3, 0),
                 textcoords="offset points",

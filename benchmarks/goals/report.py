@@ -14,6 +14,7 @@ from benchmarks.goals import data_parallel_tables, overview
 from benchmarks.goals.markdown import TIE, cells_of, difference_cell, speed_cell, table
 from benchmarks.goals.results import (
     ALLREDUCE_BYTES,
+    BY_DEFAULT,
     DDP_ON_GLOO,
     DDP_ON_HORA,
     DIVIDED,
@@ -27,6 +28,7 @@ from benchmarks.goals.results import (
     RETURNED,
     ROOT,
     TRIPS,
+    WITH_OPTION,
     WITHOUT_TLS,
     Row,
     Tables,
@@ -65,11 +67,11 @@ TABLES = {
     "stragglers", "idle", "allreduce-cpu", "many-cores-time", "freed-memory",
     "packed-allreduce", "packed-steps", "packed-bytes",
 }  # fmt: skip
-ALL_TABLES = TABLES | data_parallel_tables.TABLES
+ALL_TABLES = TABLES | data_parallel_tables.TABLES | {"peer-options"}
 # The blocks of the divided calls that are on the development page.
 DIVIDED_DETAILS = (
     "eight-ranks", "lengths-memory", "lengths-distance", "whole-batch-added", "call-share",
-    "loading-time",
+    "loading-time", "lengths-passes",
 )  # fmt: skip
 # The label of each further line of a training step between hosts.
 STEP_VARIANTS = {
@@ -247,6 +249,17 @@ def freed_memory(tables: Tables) -> str:
     return table(["Transformer, 10 Gbit/s", "Default", "With the variables", "Effect"], lines)
 
 
+def peer_options(tables: Tables) -> str:
+    """Returns the times of other libraries with their options for speed, and their origin."""
+    names = ("hora", BY_DEFAULT, WITH_OPTION)
+    lines = []
+    for case, row in tables.get("peer-options", {}).items():
+        faster = min(names[1:], key=row.values.__getitem__)
+        lines.append([*case.split(": "), *cells_of(row, names), speed_cell(row, "hora", faster)])
+    header = ["Case", "Other library", *names, "Speed against the faster"]
+    return "\n\n".join(filter(None, (table(header, lines), origins(tables))))
+
+
 def origins(tables: Tables) -> str:
     """Returns the release, the machine and the software of the figures."""
     found = {row.origin for rows in tables.values() for row in rows.values()}
@@ -280,7 +293,11 @@ def render(tables: Tables) -> dict[Path, str]:
     divided, autocast = load(path_of("data_parallel")), load(path_of("autocast"))
     training |= data_parallel_tables.blocks(divided | autocast)
     details = {name: training.pop(name) for name in DIVIDED_DETAILS}
-    training |= {"data-parallel-origin": origins(divided), "autocast-origin": origins(autocast)}
+    training |= {
+        "data-parallel-origin": data_parallel_tables.origins(divided),
+        "autocast-origin": origins(autocast),
+        "peer-options": peer_options(load(path_of("peer_options"))),
+    }
     collectives = {
         name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
     }
@@ -304,7 +321,7 @@ def publish(changed: Container[str] = ALL_TABLES) -> None:
     tables = load(path_of("comparisons"))
     for path, text in render(tables).items():
         path.write_text(text, encoding="utf-8")
-    if any(case.table in changed for case in overview.CASES):
+    if any(name in changed for name in overview.SHOWN_TABLES):
         overview.draw_chart(overview.saved_tables(), overview.CHART)
 
 

@@ -43,9 +43,17 @@ AUTO_SHARES = '`shares="auto"`'
 BOTH_OPTIONS = f"{MASKED} and {AUTO_SHARES}"
 FIXED_SHARES = {f"`shares={shares}`": shares for shares in ([24, 8], [25, 7], [26, 6])}
 ONE_PROCESS_MASKED = f"{ONE_PROCESS} with {MASKED}"
-REBALANCED = "`batch_rebalance`"
+SORTED_PASSES = 4
+ONE_PROCESS_SORTED = f"{ONE_PROCESS} in {SORTED_PASSES} sorted passes"
+REBALANCED = "`batch_rebalance`"  # with the fastest of PASSES
+PASSES = {"1 pass": 1, "2 passes": 2, "4 passes": 4, "8 passes": 8}  # of gradient accumulation
+UNPADDED = "No padding"
+UNEQUAL_PARTS = (25, 7)
+UNEQUAL_DDP = "DDP with {} and {} rows".format(*UNEQUAL_PARTS)
 GROUPED = "Grouped by length"
 WRAPPED_LOADER = "`wrap_loader`"
+BY_DEFAULT = "By default"  # the columns of another library in the table "peer-options"
+WITH_OPTION = "With the option"
 KEPT = "kept"  # the columns of the table "freed-memory"
 RETURNED = "returned"
 ALLREDUCE_BYTES = 50_000_000  # in the table "allreduce-cpu"
@@ -76,6 +84,12 @@ class Row:
 
 
 Tables = dict[str, dict[str, Row]]  # by table and case
+
+
+def best_passes(tables: Tables, table: str, case: str) -> str:
+    """Returns the passes that ``REBALANCED`` has in a row, as in "4 passes"."""
+    seconds = tables[f"{table}-passes"][case].values
+    return min(seconds, key=seconds.__getitem__)
 
 
 def format_size(nbytes: int) -> str:

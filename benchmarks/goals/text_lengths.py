@@ -1,4 +1,4 @@
-"""The token lengths of the fine-tuning benchmarks, and the batches that they form."""
+"""The lengths of the fine-tuning benchmarks, and the batches that they form."""
 
 from __future__ import annotations
 
@@ -11,6 +11,10 @@ INSTRUCTIONS = "instructions"
 SENTENCES = "short sentences"
 REVIEWS = "reviews"
 EQUAL = "equal lengths"
+SIMILAR_TARGETS = "similar targets"  # both have the sources of INSTRUCTIONS
+INDEPENDENT_TARGETS = "independent targets"
+CLIPS = "clips of 1 to 16 s"
+FRAMES_PER_SECOND = 50  # a clip's length is in frames
 MIN_LENGTH = 4
 MAX_LENGTH = 512
 GROUP_BATCHES = 50  # Transformers' LengthGroupedSampler sorts this many batches at a time
@@ -35,24 +39,50 @@ _QUANTILE_FUNCTIONS: dict[str, Callable[[float], float]] = {
     SENTENCES: _log_normal(28, 0.4),
     REVIEWS: lambda quantile: _REVIEW_LENGTHS[int(quantile * len(_REVIEW_LENGTHS))],
     EQUAL: lambda _: 60,
+    CLIPS: lambda quantile: FRAMES_PER_SECOND * (1 + 15 * quantile),
+    SIMILAR_TARGETS: _log_normal(100, 0.15),  # in percent of the source
+    INDEPENDENT_TARGETS: _log_normal(30, 0.6),
 }
 
 
 def _sorted_lengths(kind: str, count: int) -> list[int]:
     """Returns evenly spaced quantiles, so that a short run represents the whole distribution."""
     lengths = (_QUANTILE_FUNCTIONS[kind]((index + 0.5) / count) for index in range(count))
-    return [min(MAX_LENGTH, max(MIN_LENGTH, round(each))) for each in lengths]
+    return list(map(round if kind == CLIPS else _limited, lengths))
+
+
+def _limited(length: float) -> int:
+    return min(MAX_LENGTH, max(MIN_LENGTH, round(length)))
 
 
 def _batched(lengths: list[int], size: int) -> list[list[int]]:
     return [lengths[first : first + size] for first in range(0, len(lengths), size)]
 
 
-def random_batches(kind: str, size: int, count: int) -> list[list[int]]:
+def random_batches(kind: str, size: int, count: int, seed: int = 0) -> list[list[int]]:
     """Returns the lengths of ``count`` batches. Equal arguments give equal batches."""
     lengths = _sorted_lengths(kind, size * count)
-    random.Random(0).shuffle(lengths)
+    random.Random(seed).shuffle(lengths)
     return _batched(lengths, size)
+
+
+def random_rows(kind: str, size: int, count: int) -> list[list[tuple[int, ...]]]:
+    """Returns ``count`` batches, whose rows have one length, or those of a source and a target."""
+    if kind not in (SIMILAR_TARGETS, INDEPENDENT_TARGETS):
+        return [list(zip(batch)) for batch in random_batches(kind, size, count)]
+    columns = random_batches(INSTRUCTIONS, size, count), random_batches(kind, size, count, seed=1)
+    return [
+        [
+            (source, _limited(source * target / 100) if kind == SIMILAR_TARGETS else target)
+            for source, target in zip(*batch, strict=True)
+        ]
+        for batch in zip(*columns, strict=True)
+    ]
+
+
+def evened(batch: list[tuple[int, ...]]) -> list[tuple[int, ...]]:
+    """Returns as many rows with the batch's mean lengths, which need no padding."""
+    return [tuple(round(statistics.fmean(each)) for each in zip(*batch, strict=True))] * len(batch)
 
 
 def grouped_batches(kind: str, size: int, count: int) -> list[list[int]]:

@@ -22,6 +22,8 @@ from benchmarks.goals.results import ROOT
 from benchmarks.goals.worker import Call
 
 GENERATED_TOKENS = 4
+BUCKET_VIEWS = "DDP with bucket views"
+ZERO = "DDP with bucket views and ZeRO"
 CHECKED_STEPS = 2
 TOLERANCE = 0.01  # of the distance that the parameters move in those steps
 
@@ -119,14 +121,23 @@ def one_process_step(workload: Workload) -> Call:
 
 
 def torch_step(workload: Workload, wrapper: str, backend: str) -> Call:
-    """Returns a step of "DDP" or "FSDP2"."""
+    """Returns a step of "FSDP2", "DDP", ``BUCKET_VIEWS`` or ``ZERO``."""
     model = new_model(workload)
     group = process_group(backend)
-    if wrapper == "DDP":
-        model = DistributedDataParallel(model, process_group=group)
-    else:
+    if wrapper == "FSDP2":
         fully_shard(model, mesh=DeviceMesh.from_group(group, "cpu"))
-    step = make_step(workload, model, workload.make_optimizer(model.parameters()))
+    else:
+        has_views = wrapper != "DDP"
+        model = DistributedDataParallel(
+            model, process_group=group, gradient_as_bucket_view=has_views
+        )
+    optimizer = workload.make_optimizer(model.parameters())
+    if wrapper == ZERO:
+        from torch.distributed.optim import ZeroRedundancyOptimizer  # its import is slow
+
+        options = {"parameters_as_bucket_view": True, "lr": optimizer.defaults["lr"]}
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), type(optimizer), group, **options)
+    step = make_step(workload, model, optimizer)
     return checked(step, workload, model, range(worker.size))
 
 

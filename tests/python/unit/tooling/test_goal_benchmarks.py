@@ -250,8 +250,9 @@ def test_packed_gradients_are_measured_with_the_default_settings_of_glibc(packed
 
 
 def test_readme_shows_all_of_its_cases():
-    assert tuple(overview.measured_cases(overview.saved_tables())) == overview.CASES
-    lines = [line for case in overview.CASES for line in case.title.splitlines()]
+    cases = overview.measured_cases(overview.saved_tables())
+    assert cases.keys() >= set(overview.CASES)
+    lines = [line for case in cases for line in case.title.splitlines()]
     assert all(f">{line}<" in overview.CHART.read_text() for line in lines)
 
 
@@ -320,13 +321,19 @@ def test_restart_sentence_follows_the_results(monkeypatch, times, seconds, cell)
     assert f"| {seconds} | 8.0 s | {cell} |" in pages[report.PAGE]
 
 
-@pytest.mark.parametrize(
-    "names", [("comparisons", "algorithms"), ("data_parallel",), ("autocast",)]
-)
+@pytest.mark.parametrize("names", [("comparisons", "algorithms"), ("peer_options",), ("autocast",)])
 def test_published_figures_are_of_one_release_and_one_machine(names):
     suites = [results.load(results.path_of(name)) for name in names]
     origins = {row.origin for each in suites for rows in each.values() for row in rows.values()}
     assert len(origins) == any(suites), "measure all tables again: make bench"
+
+
+def test_published_figures_of_each_divided_goal_are_of_one_release_and_one_machine():
+    tables = results.load(results.path_of("data_parallel"))
+    for name, rows in tables.items():
+        main = tables[re.sub("-(memory|distance|passes)$", "", name)]
+        assert rows.keys() == main.keys(), f"measure all rows of {name} again"
+        assert len({row.origin for row in (*rows.values(), *main.values())}) == 1, name
 
 
 def test_publishing_measures_the_published_rows_without_an_earlier_version(monkeypatch):
@@ -487,7 +494,7 @@ def test_pages_name_no_goals():
     pages = report.render(results.load(results.path_of("comparisons")))
     del pages[report.DEVELOPMENT_PAGE]
     for page in pages.values():
-        assert not re.findall(r"\b[CGHNT]\d+\b|\b(?:goals?|missed)\b(?!/)", page)
+        assert not re.findall(r"\b[CGHNT]\d+\b(?!-small)|\b(?:goals?|missed)\b(?!/)", page)
 
 
 def test_published_pages_match_the_saved_results():
