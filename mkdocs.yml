@@ -60,6 +60,7 @@ nav:
       - Data parallelism: concepts/data-parallelism.md
       - Averaging in the backward pass: concepts/wrap-optimizer.md
       - Divided calls: concepts/divided-calls.md
+      - Verification: concepts/verification.md
       - The optimizer's step: concepts/optimizer-step.md
       - Hierarchical allreduce: concepts/hierarchical.md
       - Imbalanced data: concepts/imbalanced-data.md

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 from hora.cli import main
+from hora.cli.verify import jobs
+from hora.cli.verify.comparison import compare
 from regression import needs
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600), needs("transformers")]
@@ -46,7 +51,7 @@ def test_save_pretrained_leaves_its_folder_unchanged(tmp_path, monkeypatch, caps
     assert contents() == before
 
 
-MASKED = """\
+START = """\
 import torch
 import hora.torch as hvd
 import transformers as tf
@@ -56,6 +61,9 @@ sizes = dict(vocab_size=20, hidden_size=16, intermediate_size=16, num_hidden_lay
              num_attention_heads=2)
 def mask_of(lengths, width):
     return (torch.arange(width) < torch.tensor(lengths)[:, None]).long()
+"""
+MASKED = """\
+loss = lambda: compute_loss(batch)
 mask = mask_of([3, 40, 2, 9, 5, 4, 30, 7], 48)
 batch = dict(input_ids=torch.randint(2, 20, mask.shape) * mask, attention_mask=mask)
 options = dict(mask="attention_mask", padded=["input_ids"])
@@ -67,7 +75,7 @@ def compute_loss(batch):
     return hvd.batch_mean(model(**batch).loss, count(batch))
 for step in range(2):
     optimizer.zero_grad()
-    (compute_loss(batch) if "loss" not in globals() else loss()).backward()
+    loss().backward()
     optimizer.step()
 """
 SQUAD = """\
@@ -125,11 +133,28 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_model_with_a_mask_gets_its_verdict_and_its_cause(tmp_path, monkeypatch, capsys, name):
-    definitions, expected, part = CASES[name]
-    (tmp_path / "train.py").write_text(MASKED.format(definitions))
+def test_each_model_with_a_mask_gets_its_verdict_and_its_cause(tmp_path, monkeypatch):
+    """The cases share two runs, in which each has two steps."""
+
+    def verdict_of(index):
+        def steps_of(run):
+            own = [replace(x, steps=x.steps[2 * index : 2 * index + 2]) for x in run.processes]
+            return replace(run, processes=own)
+
+        reference, converted = map(steps_of, runs)
+        further = SimpleNamespace(
+            reference=lambda *_, **__: reference, on_one_rank=lambda _: reference
+        )
+        return compare(reference, converted, further)
+
+    cases = (MASKED.format(definitions) for definitions, _, _ in CASES.values())
+    (tmp_path / "train.py").write_text(START + "".join(cases))
     monkeypatch.chdir(tmp_path)
-    status = main(["verify", "-np", "2", "train.py"])
-    output = " ".join(capsys.readouterr().out.split())
-    assert status == expected and part in output, output
+    runs = [jobs.run(jobs.Task(["train.py"], size, 2 * len(CASES))) for size in (1, 2)]
+    assert not [run.failure for run in runs if run.failure]
+    wrong = []
+    for index, (name, (_, expected, part)) in enumerate(CASES.items()):
+        status, paragraphs = verdict_of(index)
+        if status != expected or part not in " ".join(paragraphs):
+            wrong.append(f"{name}: {' '.join(paragraphs)}")
+    assert not wrong, "\n\n".join(wrong)

@@ -165,17 +165,18 @@ def _total(
     tolerance = call.tolerance
 
     def explains(weights: Sketch) -> bool:
-        error = numpy.linalg.norm(columns @ weights - whole)
-        return bool(error <= tolerance * numpy.linalg.norm(whole))
+        return not distances.rows_differ(whole, (columns @ weights).reshape(whole.shape), tolerance)
 
     gradients = [whole * 0 if each.gradient is None else each.gradient for each in parts]
-    columns = numpy.nan_to_num(numpy.stack(gradients, 1), nan=0, posinf=0, neginf=0)
+    columns = numpy.nan_to_num(
+        numpy.stack([x.ravel() for x in gradients], 1), nan=0, posinf=0, neginf=0
+    )
     counts, is_mean = numpy.array([each.weight for each in parts]), parts[0].call == "batch_mean"
     if explains(counts / (counts.sum() or 1) if is_mean else counts):
         return None
     if is_mean and explains(numpy.ones(len(parts))):
         return Cause(f"The value of {name} is a sum over the rows", "Use hvd.batch_sum for it")
-    weights = numpy.linalg.lstsq(columns, whole, rcond=None)[0]
+    weights = numpy.linalg.lstsq(columns, whole.ravel(), rcond=None)[0]
     if not explains(weights) or abs(weights.sum() - 1) > 10 * tolerance:
         return _rows_interact(call, f"the value of {name} is no sum or mean of independent rows")
     if not is_mean:

@@ -101,6 +101,14 @@ def steps_differ(expected: Step, actual: Step) -> bool:
     return any(abs(x - y) > tolerance_of(expected) * x for x, y in norms)
 
 
+def rows_differ(expected: Sketch, actual: Sketch, tolerance: float) -> bool:
+    """Applies the tolerances of a step to two gradients with one sketch for each parameter."""
+    errors, sizes = (numpy.linalg.norm(each, axis=1) for each in (actual - expected, expected))
+    total = float(numpy.linalg.norm(sizes))
+    limits = sizes.clip(total * _SMALLEST_SHARE) * tolerance * _PARAMETER_TOLERANCE_FACTOR
+    return bool(numpy.linalg.norm(errors) > tolerance * total or (errors > limits).any())
+
+
 def constant_factor(reference: Step, step: Step) -> float | None:
     """Returns the factor that explains most of the difference between the gradients, if any.
 

@@ -106,7 +106,7 @@ class TermGradient(NamedTuple):
 
     call: str
     weight: float  # the count of batch_mean, or else 1
-    gradient: Sketch | None  # for the parameters
+    gradient: Sketch | None  # with one row for each parameter
 
 
 class PaddingFault(NamedTuple):

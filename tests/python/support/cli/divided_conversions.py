@@ -418,6 +418,16 @@ MISTAKES = {
         """,
         "The rows interact: the value of batch_mean",
     ),
+    "small auxiliary loss of one parameter": (
+        """\
+        model = nn.ModuleList([classifier(), nn.Linear(8, 4)])
+        @divide
+        def loss(x, y):
+            balance = model[1](x).softmax(1).mean(0).square().sum()
+            return batch_mean(F.cross_entropy(model[0](x), y) + balance / 1000, len(x))
+        """,
+        "The rows interact: the value of batch_mean",
+    ),
     "mean of the part": (
         """\
         call = divide(lambda x: model(x - x.mean(0)))

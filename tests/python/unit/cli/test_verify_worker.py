@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import linecache
+import random
 from functools import partial
 
 import numpy
@@ -11,7 +13,7 @@ from functorch.experimental.control_flow import map as map_rows
 from hora._internal.name_lookup import exists
 from hora.cli.verify.jobs import Task
 from hora.cli.verify.records import Batch
-from hora.cli.verify.worker import higher_order, noise, private_names
+from hora.cli.verify.worker import higher_order, noise, private_names, shared_noise
 from hora.cli.verify.worker.models import Models
 from hora.cli.verify.worker.noise import FixedNoise
 from hora.cli.verify.worker.parameters import perturb
@@ -71,6 +73,12 @@ def test_perturbation_ends_a_constant_value_and_depends_only_on_its_seed(value, 
         perturb(tensor, seed)
     assert torch.equal(first, second) and not torch.equal(first, third)
     assert first.std() > 1e-3 and (first.real > 0).all() == (value > 1e-3)
+
+
+def test_global_generators_are_not_shared():
+    generators = random.random.__self__, numpy.random.rand.__self__, torch.default_generator
+    assert all(shared_noise.is_own(each, [], 0) for each in generators)
+    assert not shared_noise.is_own(numpy.random.RandomState(), [], 0)
 
 
 def test_names_ignore_the_wrappers_of_a_conversion():
@@ -150,7 +158,7 @@ def test_parts_get_the_noise_of_the_whole_batch_and_keep_the_generator(name, mod
 
 
 def test_every_operator_that_pytorch_tags_as_random_has_a_rule():
-    random = []
+    tagged = []
     for schema in torch._C._jit_get_all_schemas():
         namespace, _, name = schema.name.partition("::")
         if name.startswith("inductor_"):  # only in compiled graphs, and the worker compiles nothing
@@ -158,8 +166,8 @@ def test_every_operator_that_pytorch_tags_as_random_has_a_rule():
         packet = getattr(getattr(torch.ops, namespace), name, None)
         operator = getattr(packet, schema.overload_name or "default", None)
         if torch.Tag.nondeterministic_seeded in getattr(operator, "tags", ()):
-            random.append(operator)
-    rules = {str(each): rule_for(each) for each in random}
+            tagged.append(operator)
+    rules = {str(each): rule_for(each) for each in tagged}
     assert len(rules) > 100
     assert {name.split(".")[1] for name, rule in rules.items() if rule is None} <= {
         "_cudnn_attention_forward_no_dropout_inplace",
@@ -193,6 +201,32 @@ def test_cudnn_rnn_gets_no_dropout_but_a_valid_dropout_state():
         library.impl("_cudnn_rnn", rnn, "CPU")
         draw_on(PARTS[0], run)
     assert received == {"state": 0.3, "rnn": 0}
+
+
+TOKENS, IMAGES = torch.ones(2, 5, 4), torch.ones(2, 4, 3, 3)
+# Each layer has its input, and the number of its multiplications.
+LAYERS = {
+    "Linear": (nn.Linear(4, 3), TOKENS, 10 * 12),
+    "Conv2d": (nn.Conv2d(4, 6, 3, padding=1, groups=2), IMAGES, 2 * 9 * 6 * 18),
+    "ConvTranspose2d": (nn.ConvTranspose2d(4, 6, 2, 2), IMAGES, 2 * 9 * 4 * 24),
+    "LSTM": (nn.LSTM(4, 3), TOKENS, 10 * 12 * 7),
+    "GRU": (nn.GRU(4, 3), TOKENS, 10 * 9 * 7),
+    "Embedding": (nn.Embedding(2, 3), TOKENS.long(), 40 * 3),
+}
+
+
+@pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
+@pytest.mark.parametrize("name", LAYERS)
+def test_computation_counts_a_layers_forward_pass_but_no_backward_pass_or_loss(name, mode):
+    (layer, inputs, expected), session = LAYERS[name], session_for(WHOLE)
+    with mode(), FixedNoise(session):
+        outputs = layer(inputs)
+        outputs = (outputs[0] if isinstance(outputs, tuple) else outputs).flatten(1)
+        loss = (outputs @ outputs.T).sum()
+        if loss.requires_grad:
+            loss.backward()
+    ((line, count),) = session.computation.summary().outside.items()
+    assert (linecache.getline(*line).strip(), count) == ("outputs = layer(inputs)", expected)
 
 
 def attend(layer, x):

@@ -96,10 +96,10 @@ class Experiments:
 
     def _explain(self, found: CallDifference) -> None:
         found.has_unequal_samples = any(map(_has_unequal_samples, self._leaves))
-        found.whole_terms = list(map(_gradient_of, self._whole.terms))
+        found.whole_terms = self._gradients(self._whole)
         for rows, widths in self._pieces():
             trial = self._run(rows, widths)
-            found.piece_terms.append(list(map(_gradient_of, trial.terms)) if trial else [])
+            found.piece_terms.append(self._gradients(trial) if trial else [])
         self._explain_padding(found)
         if not found.padding and (base := self._distance_of_halves(self._leaves)) > _ROUNDING:
             limit = min(base, 1) * _MIN_SHARE
@@ -230,10 +230,14 @@ class Experiments:
             distances.append(self._distance(path, full.results.get(path), value, rows))
         size = 0 if found.has_other_draws else min(found.distance, 1)
         limit = max(size * _MIN_SHARE, found.tolerance / 10)
-        gradients = ([_gradient_of(each).gradient for each in pair] for pair in terms)
-        return any(limit < each < math.inf for each in distances) or any(
-            _distance(*pair) > found.tolerance for pair in gradients
-        )
+        if any(limit < each < math.inf for each in distances):
+            return True
+        pairs = zip(self._gradients(full), self._gradients(other), strict=False)
+        return any(_distance(x.gradient, y.gradient) > found.tolerance for x, y in pairs)
+
+    def _gradients(self, trial: Trial) -> list[TermGradient]:
+        parameters = _parameters_of(self._whole.terms)
+        return [_gradient_of(each, parameters) for each in trial.terms]
 
     def _distance(
         self, path: Path, expected: Any, actual: Any, rows: Sequence[int] | None = None
@@ -310,20 +314,28 @@ def _distance_of_join(whole: Any, first: Any, second: Any) -> float:
     return _distance(expected, torch.cat([one, other], dims[0])) if len(dims) == 1 else math.inf
 
 
-def _gradient_of(term: Term) -> TermGradient:
-    """Returns a sketch that is linear in the term's gradients for the parameters, if it has any."""
+def _parameters_of(terms: Sequence[Term]) -> list[nn.Parameter]:
+    """Returns the parameters that the terms depend on, in an order that all ranks share."""
+    leaves = (getattr(node, "variable", None) for each in terms for node in _nodes_of(each))
+    return list({each: None for each in leaves if isinstance(each, nn.Parameter)})
+
+
+def _nodes_of(term: Term) -> list[Any]:
+    return [] if term.value.grad_fn is None else list(graph_nodes([term.value.grad_fn]))
+
+
+def _gradient_of(term: Term, parameters: Sequence[nn.Parameter]) -> TermGradient:
+    """Returns sketches that are linear in the term's gradients for the parameters, if any."""
     value, gradient = term.value, None
-    nodes = list(graph_nodes([value.grad_fn])) if value.grad_fn is not None else []
-    leaves = [getattr(node, "variable", None) for node in nodes]
-    parameters = [each for each in leaves if isinstance(each, nn.Parameter)]
     # A backward pass through another divided call would be collective.
-    if parameters and not value.is_complex() and not any(hasattr(x, "crossing") for x in nodes):
+    is_local = not any(hasattr(each, "crossing") for each in _nodes_of(term))
+    if is_local and parameters and _parameters_of([term]) and not value.is_complex():
         factors = torch.linspace(1, 2, value.numel(), device=value.device).view(value.shape)
         try:
             gradients = torch.autograd.grad(
                 value, parameters, factors.to(value.dtype), retain_graph=True, allow_unused=True
             )
-            gradient = sum((sketch(x) for x in gradients if x is not None), sketch(factors * 0))
+            gradient = numpy.stack([sketch(factors * 0 if x is None else x) for x in gradients])
         except RuntimeError:  # a reentrant checkpoint supports only backward()
             pass
     return TermGradient(term.call, term.weight, gradient)

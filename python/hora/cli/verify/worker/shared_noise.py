@@ -7,11 +7,13 @@ that of LayerDrop, is correct.
 from __future__ import annotations
 
 import inspect
+import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
+import numpy
 import torch
 
 from hora.cli.verify.worker.replay import Replay
@@ -25,7 +27,9 @@ def is_own(generator: Any, leaves: Sequence[Leaf], in_dims: Dims) -> bool:
     """Returns whether a call gives each rank its own numbers from a generator."""
     key = identity(generator)
     paths = (each.path for each in leaves if identity(each.value) == key)
-    defaults = torch.default_generator, *torch.cuda.default_generators
+    functions: tuple[Any, ...] = random.getstate, numpy.random.get_state
+    defaults = [each.__self__ for each in functions]
+    defaults += torch.default_generator, *torch.cuda.default_generators
     return key in map(identity, defaults) or any(
         dim_of("in_dims", in_dims, path) is not None for path in paths
     )
