@@ -74,9 +74,9 @@ class BatchIterator:
             return None
         if (part.task.rank, part.task.ranks) != (runtime.rank(), runtime.size()):
             return UsageError(
-                "parallel_loader: the ranks have changed since this iteration started. Put a "
-                "StatefulDataLoader's result of parallel_loader in the TorchState, and call "
-                "iter(loader) inside the training function"
+                "parallel_loader: the ranks have changed since this iteration started. Pass a "
+                "StatefulDataLoader to parallel_loader, put the result in the TorchState, and "
+                "call iter(loader) inside the training function"
             )
         self._source.loads_singly |= part.loads_singly  # the workers of the next pass need no trial
         return part

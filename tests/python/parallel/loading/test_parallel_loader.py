@@ -378,6 +378,17 @@ def test_getitems_that_collates_raises(hvd):
         list(hvd.parallel_loader(DataLoader(Collating(), 4, collate_fn=torch.clone)))
 
 
+def test_iterator_and_field_from_another_number_of_ranks_raise(hvd):
+    loader = hvd.parallel_loader(DataLoader(range(4), 4, **fork_workers(1)), divided=0)
+    with as_one_rank():
+        prefetched, (field,) = iter(loader), loader
+    with pytest.raises(hvd.UsageError, match=r"ranks have changed.*call iter\(loader\) inside"):
+        next(prefetched)
+    with pytest.raises(hvd.UsageError, match=r"loaded by 1 ranks.*Take a new batch"):
+        hvd.data_parallel(torch.clone)(field)
+    assert values(map(hvd.data_parallel(torch.clone), loader)) == [[0, 1, 2, 3]]
+
+
 def test_other_thread_cannot_take_a_batch(hvd):
     batches = iter(hvd.parallel_loader(DataLoader(range(4), 4)))
     with ThreadPoolExecutor() as pool, pytest.raises(hvd.UsageError, match="background thread"):
