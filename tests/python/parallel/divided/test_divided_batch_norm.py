@@ -230,6 +230,27 @@ def test_second_derivative_in_a_call_raises(hvd, uses_grad, is_last):
         torch.autograd.grad(penalty, pair.model[0].weight) if uses_grad else penalty.backward()
 
 
+@pytest.mark.ranks(3)
+def test_second_derivative_also_raises_on_a_rank_without_rows(hvd):
+    pair = Pair(hvd)
+    model = hvd.data_parallel(pair.model)
+    penalty = penalty_of(model, rows(2).requires_grad_())
+    with pytest.raises(hvd.UsageError, match=r"SyncBatchNorm: .* second derivative"):
+        penalty.backward()
+    pair.model.load_state_dict(pair.original.state_dict())
+    pair.check(model, rows(5))
+
+
+def test_statistics_are_equal_again_after_one_rank_has_trained_the_layer(hvd):
+    pair, inputs = Pair(hvd), rows(5)
+    model = hvd.data_parallel(pair.model)
+    if hvd.rank() == 0:
+        model.module(inputs)
+    model(inputs)
+    with torch.no_grad():
+        torch.testing.assert_close(model.eval()(inputs), model.module(inputs))
+
+
 def test_first_derivative_with_create_graph_is_exact(hvd):
     pair, inputs = Pair(hvd), rows(7).requires_grad_()
     found = penalty_of(hvd.data_parallel(pair.model), inputs)
