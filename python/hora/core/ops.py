@@ -86,6 +86,10 @@ class SequenceCounter:
         self.reset_count = 0  # changes whenever the group does
         SequenceCounter._all.add(self)
 
+    def peek(self) -> int:
+        """Returns what ``next`` would return for the global process set."""
+        return self._next.get(0, 0)
+
     def next(self, process_set: int = 0) -> int:
         """Returns the next number in the sequence of ``process_set``."""
         number = self._next.get(process_set, 0)

@@ -110,15 +110,15 @@ class SyncBatchNorm(_BatchNorm):
         eps: float,
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Returns the normalized input and the mean and unbiased variance over all ranks."""
-        if self._name is None or self._group != _counter.reset_count:
-            self._name = f"SyncBatchNorm.{_counter.next()}"
-            self._group = _counter.reset_count
+        name = self._name if self._group == _counter.reset_count else None
+        is_new, name = name is None, name or f"SyncBatchNorm.{_counter.peek()}"
         normalize = sync_normalize
         if is_dynamo_compiling():
             from hora.torch.batch_statistics_eager import sync_normalize as normalize
-        result, mean, variance, count = normalize(
-            input, weight, bias, eps, self._name, self.process_set
-        )
+        result, mean, variance, count = normalize(input, weight, bias, eps, name, self.process_set)
+        if is_new:  # only now, because an error may have kept another rank from reaching the layer
+            self._name, self._group = name, _counter.reset_count
+            _counter.next()
         return result, mean, variance * (count / (count - 1).clamp(min=1))
 
 

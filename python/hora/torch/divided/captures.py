@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-import torch
-from torch.nn.parallel import DistributedDataParallel
-
 from hora.errors import MismatchError
 from hora.torch.divided.crossings import Captured, Exit
 from hora.torch.divided.fingerprints import text_digest
 from hora.torch.divided.leaf_gradients import without_optimizer
+from hora.torch.divided.model_state import ModelState
 from hora.torch.divided.rank_weights import has_wrapped_loader
 from hora.torch.divided.reach import Reach
-from hora.torch.divided.references import References
 
 
 class Facts(NamedTuple):
@@ -33,10 +30,12 @@ class Captures:
         own: The numbers that the rank sends.
     """
 
-    def __init__(self, reach: Reach, references: References) -> None:
+    def __init__(self, reach: Reach, state: ModelState) -> None:
         self._reach = reach
-        self._references = references
-        leaves = [*reach.leaves, *self._readable()] if reach.has_checkpoint else reach.leaves
+        self._state = state
+        leaves = (
+            [*reach.leaves, *state.trainable_tensors()] if reach.has_checkpoint else reach.leaves
+        )
         self.own = Facts(
             text_digest(repr(sorted((each.owner.number, each.index) for each in reach.earlier))),
             reach.has_others,
@@ -60,13 +59,5 @@ class Captures:
         captured = Captured(self._reach.leaves, has_others, has_checkpoint)
         if len(gathered.has_unreduced) == 1 or not any(gathered.has_unreduced):
             return captured
-        modules = (x for each in self._references.modules.values() for x in each.modules())
-        ddp_models = [each for each in modules if isinstance(each, DistributedDataParallel)]
-        return captured._replace(
-            has_unreduced=True, readable=self._readable(), ddp_models=ddp_models
-        )
-
-    def _readable(self) -> list[torch.Tensor]:
-        references = self._references
-        parameters = (x for each in references.modules.values() for x in each.parameters())
-        return [each for each in (*parameters, *references.tensors.values()) if each.requires_grad]
+        readable, ddp_models = self._state.trainable_tensors(), self._state.ddp_models()
+        return captured._replace(has_unreduced=True, readable=readable, ddp_models=ddp_models)

@@ -49,8 +49,8 @@ def agree_on_failure(error: Exception, key: PassKey | None) -> Failure | None:
             raise
         return None
     latest = max(number for _, number, _ in gathered)
-    while numbers.next() < latest:  # some ranks have started further calls
-        pass
+    for _ in range(latest - numbers.peek()):  # some ranks have started further calls
+        numbers.next()
     failures = {rank: each for rank, (_, _, each) in enumerate(gathered) if each is not None}
     if not failures:  # the script has caught the error of the rank that has interrupted the others
         return None
@@ -89,7 +89,7 @@ def _exchange(own: Exception | None, key: PassKey | None) -> list[tuple[Any, int
             _core.abort(f"{cause} while other ranks wait in another process group")
             raise
     described = None if own is None else describe_error(own)
-    return allgather_object((key, numbers.next() + 1, described), "data_parallel.backward.reports")
+    return allgather_object((key, numbers.peek(), described), "data_parallel.backward.reports")
 
 
 def _has_other_groups() -> bool:

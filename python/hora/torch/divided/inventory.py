@@ -46,6 +46,7 @@ class Inventory:
         parameter_ids: The IDs of all parameters.
         norm_layers: PyTorch's normalization layers, with their paths.
         lazy_layers: The modules that have not created their parameters yet.
+        ddp_models: The modules of DDP.
         packs: The memory in which the running statistics are averaged.
     """
 
@@ -53,6 +54,7 @@ class Inventory:
         self.parameter_ids: set[int] = set()
         self.norm_layers: dict[Layer, str] = {}
         self.lazy_layers: list[Layer] = []
+        self.ddp_models: list[Layer] = []
         self.packs = Packs()
         self._models = {name: weakref.ref(each) for name, each in models.items()}
         self._slots: tuple[list[Slot], ...] = ()  # of each kind
@@ -78,6 +80,7 @@ class Inventory:
         counts = list(map(len, self._slots))
         self._slots, self.lazy_layers, self._averaged = ([], [], []), [], None
         self.parameter_ids, self.norm_layers, self._in_ddp = set(), {}, set()
+        self.ddp_models = []
         seen: set[int] = set()
         for name, model in zip(self._models, models, strict=True):
             self._add(model, f"{name}." if len(models) > 1 else "", seen)
@@ -109,8 +112,16 @@ class Inventory:
         for name, child in module._modules.items():
             if child is not None:
                 self._add(child, f"{prefix}{name}.", seen)
-        if isinstance(module, nn.parallel.DistributedDataParallel) and module.broadcast_buffers:
-            self._in_ddp.update(map(weakref.ref, module.modules()))
+        if isinstance(module, nn.parallel.DistributedDataParallel):
+            self.ddp_models.append(layer)
+            broadcast = module.modules() if module.broadcast_buffers else ()
+            self._in_ddp.update(map(weakref.ref, broadcast))
+
+    def parameters(self) -> list[torch.Tensor]:
+        """Returns the parameters that need a gradient, in the same order on all ranks."""
+        slots = ((each.layer(), each.name) for each in self._slots[0])
+        found = (layer._parameters.get(name) for layer, name in slots if layer is not None)
+        return [each for each in found if each is not None and each.requires_grad]
 
     def sample(self, number: int) -> Iterator[tuple[Slot, torch.Tensor]]:
         """Yields the tensors that the call with this number compares."""

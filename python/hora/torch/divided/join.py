@@ -109,7 +109,7 @@ class Join:
         has_lists = any(each.objects is not None and each.sources for each in outputs.results)
         if len(self._division.pieces) > 1 and not has_lists:
             embeddings.share_dense_gradients(reach.nodes_of_type(embeddings.NODE_TYPE))
-        self._captures = Captures(reach, state.references)
+        self._captures = Captures(reach, state)
         self._state = state
         self._sample = state.sample(reach.leaves)
 

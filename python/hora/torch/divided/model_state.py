@@ -106,12 +106,21 @@ class ModelState:
         self._name = name
         self._number = number
         given = ((each.name, each.value) for each in arguments if each.dim is None)
-        self.references = references = References(function, given)
+        references = References(function, given)
+        self._tensors = references.tensors
         self.models = list(references.modules.values())
         self._is_module = isinstance(function, nn.Module)
         self._has_models = bool(references.modules)
         self._inventory = _history.inventory_of(references.modules)
         self._to_average: list[Layer] = []
+
+    def trainable_tensors(self) -> list[torch.Tensor]:
+        """Returns the leaves to which the function refers, in the same order on all ranks."""
+        return [*self._inventory.parameters(), *self._tensors.values()]
+
+    def ddp_models(self) -> list[nn.Module]:
+        """Returns the modules of DDP in the call's models."""
+        return [model for each in self._inventory.ddp_models if (model := each()) is not None]
 
     def reject_batch_norm(self, stack: ExitStack) -> None:
         """Makes the ``BatchNorm`` layers in training mode raise, until ``stack`` is closed."""
@@ -174,7 +183,7 @@ class ModelState:
 
     def _add_leaves(self, sample: StateSample, leaves: list[torch.Tensor]) -> None:
         """Adds some of the leaves that belong to none of the call's models."""
-        names = {id(tensor): name for name, tensor in self.references.tensors.items()}
+        names = {id(tensor): name for name, tensor in self._tensors.items()}
         named = [each for each in leaves if id(each) in names]
         for leaf in named[every_nth(len(named), TENSORS_PER_CALL, self._number)]:
             subject = f"the tensor '{names[id(leaf)]}'"

@@ -289,6 +289,7 @@ def check_error_on_one_rank(failing_rank):
         with pytest.raises(KeyError, match=rf"(?s)bad row.*on rank {failing_rank}"):
             call(inputs)
         check_seed(failing_rank)
+    hvd.SyncBatchNorm(FEATURES)(inputs)  # the ranks agree on the name of a new layer
     with pytest.raises(hvd.MismatchError, match="has other values"):
         hvd.data_parallel(torch.neg)(inputs + (hvd.rank() == failing_rank))
     check_seed(failing_rank)
