@@ -31,6 +31,7 @@ from benchmarks.goals import (
     many_core_goals,
     network_goals,
     packing_goals,
+    parallel_loader_goals,
     peer_option_goals,
     recovery_goals,
     report,
@@ -63,6 +64,7 @@ SUITES = {
         recovery_goals,
     ),
     "data_parallel": goals_of(balance_goals, data_parallel_goals),
+    "loading": goals_of(parallel_loader_goals),
     "autocast": goals_of(autocast_goals),
     "peer_options": goals_of(peer_option_goals),
     "algorithms": goals_of(algorithm_goals),
@@ -72,6 +74,7 @@ GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()
 # The rows that the manual shows, in the order of its tables. Together they take about 85 minutes.
 PUBLISHED = [
     *SUITES["data_parallel"],
+    *SUITES["loading"],
     *SUITES["autocast"],
     *SUITES["peer_options"],
     *(

@@ -127,7 +127,7 @@ def start_variants(bench: Bench, setup: Setup, names: Iterable[str]) -> Iterator
                 network, layout, variables, divides_cores=True, timeout_s=600, parent=parent
             )
             started[name] = stack.enter_context(job)
-            if name in DDP_VARIANTS or name in balance_steps.OPTIONS:
+            if ONE_PROCESS not in name or name in balance_steps.OPTIONS:
                 started[name].call(scaling_steps.init, library.api, library.script)
         yield started
 

@@ -17,8 +17,11 @@ from benchmarks.goals.paired import Figures
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DIVIDED,
+    PARALLEL,
+    PARALLEL_DIVIDED,
     WRAPPED_LOADER,
 )
+from benchmarks.goals.scaling_goals import check_difference
 from benchmarks.goals.step_cost_goals import LAYOUTS, record_estimates
 from benchmarks.goals.step_timing import Schedule, time_steps
 
@@ -27,8 +30,11 @@ MAX_ADDED_S = {"one host": 0.5e-3, "two hosts": 0.8e-3}
 MAX_CHECK_PERCENT = 1
 LOADING_CASES = {
     case.name: case
-    for case in (Case(224, 16, turns=4), Case(64, 32, turns=10), Case(0, 32, turns=4))
+    for case in (Case(224, 16, turns=4), Case(64, 32, turns=20), Case(0, 32, turns=4))
 }
+LOADING_PAIRS = list(
+    itertools.product((DIVIDED, PARALLEL, PARALLEL_DIVIDED), (DDP_ON_GLOO, WRAPPED_LOADER))
+)
 
 
 @goal("T17", LAYOUTS)
@@ -50,22 +56,26 @@ def time_added_by_whole_batch_loss(bench: Bench) -> None:
 
 
 @goal("D7", LOADING_CASES)
-def loading_whole_batches(bench: Bench) -> None:
+def steps_that_load(bench: Bench) -> None:
     """Steps that decode JPEG files or tokenize texts, and the share of the call's checks."""
-    names = (DDP_ON_GLOO, WRAPPED_LOADER, DIVIDED)
-    with start_variants(bench, ONE_HOST, names) as started, tempfile.TemporaryDirectory() as folder:
+    names = (DDP_ON_GLOO, WRAPPED_LOADER, DIVIDED, PARALLEL, PARALLEL_DIVIDED)
+    with start_variants(bench, ONE_HOST, names) as jobs, tempfile.TemporaryDirectory() as folder:
         loading_steps.write_images(folder)
         for row in filter(bench.selects, LOADING_CASES):
             case = LOADING_CASES[row]
+            started = dict(jobs)
             if not case.pixels:
                 download(ENCODER)
+                del started[PARALLEL_DIVIDED]  # the texts need a collate_fn
             if bench.is_quick:
                 case = replace(case, pixels=min(32, case.pixels), batch_size=4)
             for name, job in started.items():
                 job.call(loading_steps.prepare, case, name, folder)
             times = time_steps(bench, started, Schedule(case.turns)).seconds
-            seconds = Figures(times, [(DIVIDED, DDP_ON_GLOO), (DIVIDED, WRAPPED_LOADER)])
+            seconds = Figures(times, LOADING_PAIRS)
             bench.record("loading", row, seconds)
+            for name in (PARALLEL, PARALLEL_DIVIDED) if case.pixels else ():
+                check_difference(bench, seconds, name, WRAPPED_LOADER)
             turns = len(times[DIVIDED])
             loading_s = {
                 name: statistics.fmean(job.call(loading_steps.mean_loading_s, turns))

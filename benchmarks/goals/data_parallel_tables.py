@@ -18,6 +18,8 @@ from benchmarks.goals.results import (
     ONE_PROCESS,
     ONE_PROCESS_MASKED,
     ONE_PROCESS_SORTED,
+    PARALLEL,
+    PARALLEL_DIVIDED,
     PASSES,
     REBALANCED,
     UNEQUAL_DDP,
@@ -101,6 +103,20 @@ def _values(
     return table([heading, *names], lines)
 
 
+def _loading(rows: dict[str, Row], names: Sequence[str]) -> str:
+    """Returns the times of ``names``, and their differences from ``wrap_loader``."""
+    compared = (DIVIDED, PARALLEL)
+    lines = (
+        [
+            case,
+            *(_time_cell(row, name) for name in names),
+            *(difference_cell(row, name, WRAPPED_LOADER) for name in compared),
+        ]
+        for case, row in rows.items()
+    )
+    return table(["Step", *names, *(f"{x} against {WRAPPED_LOADER}" for x in compared)], lines)
+
+
 def _plain(row: Row, name: str) -> str:
     return format_value(row.values[name], row.unit)
 
@@ -142,7 +158,7 @@ def blocks(tables: Tables) -> dict[str, str]:
     def rows(*names: str) -> dict[str, Row]:
         return _rows(tables, *names)
 
-    loaders = (DDP_ON_GLOO, WRAPPED_LOADER, DIVIDED)
+    loaders = (DDP_ON_GLOO, WRAPPED_LOADER, DIVIDED, PARALLEL, PARALLEL_DIVIDED)
     senders = (DDP_ON_GLOO, GLOO_BF16, "hora", DIVIDED)
     memory = rows(*(f"{name}-memory" for name in _ONE_HOST))
     distances = rows(*(f"{name}-distance" for name in _ONE_HOST))
@@ -161,7 +177,7 @@ def blocks(tables: Tables) -> dict[str, str]:
             rows("balanced"), (DDP_ON_GLOO, DIVIDED, BOTH_OPTIONS), BOTH_OPTIONS, DIVIDED
         ),
         "whole-batch-added": _values("Added time", added, calls, _with_margin),
-        "loading": _times(rows("loading"), loaders, DIVIDED, WRAPPED_LOADER),
+        "loading": _loading(rows("loading"), loaders),
         "loading-time": _values("Loading per step", rows("loading-time"), loaders, _plain),
         "call-share": _values("Share of the step", rows("call-share"), [DIVIDED], _plain),
         "autocast": _times(rows("autocast"), (NO_COMMUNICATION, *senders), DIVIDED, GLOO_BF16),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import random
 import statistics
@@ -16,11 +15,11 @@ import hora.torch as hvd
 import numpy
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from benchmarks.goals import balance_models, models, scaling_steps
 from benchmarks.goals.loader_steps import endless
-from benchmarks.goals.results import DDP_ON_GLOO, DIVIDED, WRAPPED_LOADER
+from benchmarks.goals.results import DDP_ON_GLOO, PARALLEL, PARALLEL_DIVIDED, WRAPPED_LOADER
 from benchmarks.goals.sentences import labeled_sentences
 
 FILE_SIZE = 500, 375  # that of a typical image of ImageNet
@@ -60,15 +59,23 @@ def write_images(folder: str) -> None:
         crop.save(Path(folder, f"{index}.jpg"), quality=90)
 
 
-def _decode(pixels: int, paths: list[Path]) -> tuple[tuple[torch.Tensor, ...], torch.Tensor]:
-    from PIL import Image
+class _Images(Dataset[Any]):
+    """Decodes in the dataset, because each rank of ``parallel_loader`` runs a ``collate_fn``."""
 
-    images = []
-    for path in paths:
-        with Image.open(path) as image:
-            images.append(numpy.asarray(image.resize((pixels, pixels), Image.Resampling.BILINEAR)))
-    inputs = torch.from_numpy(numpy.stack(images)).permute(0, 3, 1, 2).contiguous() / 127.5 - 1
-    return (inputs,), torch.tensor([int(path.stem) for path in paths])
+    def __init__(self, folder: str, pixels: int) -> None:
+        self._paths = sorted(Path(folder).iterdir())
+        self._size = pixels, pixels
+
+    def __len__(self) -> int:
+        return len(self._paths)
+
+    def __getitem__(self, index: int) -> tuple[tuple[torch.Tensor], int]:
+        from PIL import Image
+
+        with Image.open(self._paths[index]) as image:
+            array = numpy.array(image.resize(self._size, Image.Resampling.BILINEAR))
+        inputs = torch.from_numpy(array).permute(2, 0, 1).contiguous() / 127.5 - 1
+        return (inputs,), int(self._paths[index].stem)
 
 
 def _texts_and_collation() -> tuple[list[tuple[str, int]], Callable[..., Any]]:
@@ -92,7 +99,7 @@ def prepare(case: Case, variant: str, folder: str) -> None:
         torch.manual_seed(0)
         module = models.resnet18()
         optimizer = models.SGD(module.parameters())
-        samples, collate = sorted(Path(folder).iterdir()), functools.partial(_decode, case.pixels)
+        samples, collate = _Images(folder, case.pixels), None
     else:
         module = balance_models.load_model(balance_models.ENCODER, is_tiny=False)
         optimizer = balance_models.make_optimizer(module)
@@ -103,8 +110,10 @@ def prepare(case: Case, variant: str, folder: str) -> None:
     loader = DataLoader(samples, batch_size, sampler=sampler, collate_fn=collate, drop_last=True)
     if variant == WRAPPED_LOADER:
         loader = hvd.wrap_loader(loader, optimizer)
-    elif variant == DIVIDED:
+    elif variant != DDP_ON_GLOO:
         model = hvd.data_parallel(model)
+    if variant in (PARALLEL, PARALLEL_DIVIDED):
+        loader = hvd.parallel_loader(loader, 0 if variant == PARALLEL_DIVIDED else None)
     batches = endless(loader)
     times: list[float] = []
     module.register_forward_pre_hook(lambda *_: times.append(time.perf_counter()))

@@ -28,6 +28,7 @@ PACKAGES = {
     "Intel MPI": ("impi-rt==2021.19.3", "--no-deps"),
     "mpi4py": ("mpi4py==4.1.2", "--no-deps"),
     "Transformers": ("transformers", *PINS),
+    "Datasets": ("datasets", *PINS),
     "Accelerate": ("accelerate", "--no-deps", *PINS),
     "Lightning": ("lightning", "lightning-utilities", "torchmetrics", "--no-deps", *PINS),
 }

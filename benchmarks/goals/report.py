@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Container
 from pathlib import Path
 
-from benchmarks.goals import data_parallel_tables, overview
+from benchmarks.goals import data_parallel_tables, overview, parallel_loader_tables
 from benchmarks.goals.markdown import TIE, cells_of, difference_cell, speed_cell, table
 from benchmarks.goals.results import (
     ALLREDUCE_BYTES,
@@ -67,7 +67,7 @@ TABLES = {
     "stragglers", "idle", "allreduce-cpu", "many-cores-time", "freed-memory",
     "packed-allreduce", "packed-steps", "packed-bytes",
 }  # fmt: skip
-ALL_TABLES = TABLES | data_parallel_tables.TABLES | {"peer-options"}
+ALL_TABLES = TABLES | data_parallel_tables.TABLES | parallel_loader_tables.TABLES | {"peer-options"}
 # The blocks of the divided calls that are on the development page.
 DIVIDED_DETAILS = (
     "eight-ranks", "lengths-memory", "lengths-distance", "whole-batch-added", "call-share",
@@ -298,6 +298,9 @@ def render(tables: Tables) -> dict[Path, str]:
         "autocast-origin": origins(autocast),
         "peer-options": peer_options(load(path_of("peer_options"))),
     }
+    loading = load(path_of("loading"))
+    training |= parallel_loader_tables.blocks(loading) | {"loader-origin": origins(loading)}
+    details |= {name: training.pop(name) for name in parallel_loader_tables.DETAILS}
     collectives = {
         name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
     }

@@ -22,6 +22,7 @@ from benchmarks.algorithms import learning_curves
 from benchmarks.cluster.network import Network, unavailable_reason
 from benchmarks.cluster.ranks import fork_ranks
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
+from benchmarks.goals import parallel_loader_goals as loading
 from benchmarks.goals.algorithm_goals import two_hosts
 from benchmarks.goals.many_core_goals import CASES, EIGHT_CORES, STEP, hosts_with_many_cores
 from benchmarks.goals.measure import Bench, Variant
@@ -32,7 +33,10 @@ from benchmarks.goals.results import (
     DIVIDED,
     EARLIER,
     GLOO_BF16,
+    LOADERS,
     NO_COMMUNICATION,
+    PARALLEL,
+    PARALLEL_DIVIDED,
     WITHOUT_TLS,
 )
 from benchmarks.goals.scaling_goals import compared, scaling_on_switch
@@ -151,6 +155,37 @@ def test_learning_curve_counts_the_bytes_of_a_training_that_learns():
     # and its server returns as much. Zeros and packing reduce that.
     assert 0.5 < last["megabytes"] / (2 * 0.34 * last["steps"]) < 1.1
     assert last["accuracy"] > 0.85
+
+
+def test_loading_goal_shows_that_divided_fields_are_not_sent():
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with Bench(is_quick=True) as bench:
+        outcome = bench.measure(loading.loading_on_two_hosts, "inside the call, 10")
+    assert outcome.status == "holds"
+    (sent,) = (row.values for row in outcome.tables["loader-bytes"].values())
+    assert tuple(sent) == LOADERS
+    assert sent[PARALLEL] - sent[PARALLEL_DIVIDED] > 0.003  # a rank's part has 10 KB
+
+
+@pytest.mark.parametrize(
+    ("goal", "row", "tables"),
+    [
+        (loading.loading_on_one_host, "Classification, 2", {"loader-cpu", "loader-memory"}),
+        (loading.time_added_to_small_batches, "Tensors", {"loader-small"}),
+        (loading.loading_on_simulated_ranks, "", {"loader-simulated"}),
+    ],
+    ids=["L1", "L3", "L4"],
+)
+def test_loading_goal_measures_each_column(goal, row, tables):
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with Bench(is_quick=True) as bench:
+        outcome = bench.measure(goal, row)
+    assert not outcome.states & {"FAILED", "incomplete"}
+    assert outcome.tables.keys() == tables
+    rows = [row.values for each in outcome.tables.values() for row in each.values()]
+    assert all(len(each) == 4 and min(each.values()) > 0 for each in rows)
 
 
 def test_many_core_goal_measures_each_case_and_profiles_the_threads(capfd):

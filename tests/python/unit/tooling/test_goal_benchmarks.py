@@ -321,7 +321,9 @@ def test_restart_sentence_follows_the_results(monkeypatch, times, seconds, cell)
     assert f"| {seconds} | 8.0 s | {cell} |" in pages[report.PAGE]
 
 
-@pytest.mark.parametrize("names", [("comparisons", "algorithms"), ("peer_options",), ("autocast",)])
+@pytest.mark.parametrize(
+    "names", [("comparisons", "algorithms"), ("peer_options",), ("loading",), ("autocast",)]
+)
 def test_published_figures_are_of_one_release_and_one_machine(names):
     suites = [results.load(results.path_of(name)) for name in names]
     origins = {row.origin for each in suites for rows in each.values() for row in rows.values()}
