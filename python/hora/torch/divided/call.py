@@ -20,10 +20,10 @@ from hora.torch.divided.call_counts import call_counts
 from hora.torch.divided.crossings import Exit, Owner
 from hora.torch.divided.division import Division, divide_by_count, divide_by_length
 from hora.torch.divided.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
+from hora.torch.divided.exchange import Join, Usage
 from hora.torch.divided.fingerprints import fingerprints_of, text_digest
 from hora.torch.divided.generators import OwnGenerators, given_generators
 from hora.torch.divided.history import History
-from hora.torch.divided.join import Join, Usage
 from hora.torch.divided.model_state import ModelState
 from hora.torch.divided.observer import Observer, PieceArguments
 from hora.torch.divided.options import UNSTATED_DIMS, Options, Signature

@@ -25,7 +25,7 @@ def loader_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float 
     """
     passes = running_passes()
     optimizers = optimizers_with_loader()
-    if not (any(each.division for each in passes) or any(each._share for each in optimizers)):
+    if not (any(each.weights_key for each in passes) or any(each._share for each in optimizers)):
         return None
     evaluations = [] if torch.is_grad_enabled() else _current_evaluations(passes, len(input))
     if not evaluations and (held := _nearest_held(parameter, input)) is not None:
@@ -38,7 +38,7 @@ def loader_weight(parameter: torch.Tensor | None, input: torch.Tensor) -> float 
         return None
     sources = evaluations or [each for each in passes if each.has_gradients] or passes
     parts = [each.latest for each in sources if each.latest is not None]
-    if len({each.division for each in parts}) != 1 or parts[0].is_equal:
+    if len({each.weights_key for each in parts}) != 1 or parts[0].is_equal:
         return None
     return _unless_other_data(parts[0].size, input)
 

@@ -31,7 +31,7 @@ class _Source(NamedTuple):
     optimizer: weakref.ref[DistributedOptimizer]
     current: weakref.ref[Pass]
     check: PrefetchCheck  # the script may still use the batches after it has dropped the loader
-    division: int  # that of the batch whose rank weight the optimizer has
+    weights_key: int  # that of the batch whose rank weight the optimizer has
     had_passes: bool  # the optimizer had gradients when it got that weight
 
 
@@ -77,25 +77,27 @@ class PartWeights:
             if current is not None:
                 _check_same_division(source.current() if source else None, current)
                 references = weakref.ref(optimizer), weakref.ref(current)
-                source = _Source(*references, current.prefetch_check, current.division, has_passes)
+                source = _Source(
+                    *references, current.prefetch_check, current.weights_key, has_passes
+                )
                 _sources[optimizer._reducer] = source
                 optimizer._reducer._tracked.has_loader = True
             elif source is not None:
-                _sources[optimizer._reducer] = source._replace(division=0, had_passes=has_passes)
+                _sources[optimizer._reducer] = source._replace(weights_key=0, had_passes=has_passes)
             optimizer._set_share(share, rescaled)
 
-    def check_cancel(self, call: str, division: int, nodes: Sequence[Node]) -> None:
-        """Raises unless the parameters behind ``nodes`` have the rank weights of this division.
+    def check_cancel(self, call: str, weights_key: int, nodes: Sequence[Node]) -> None:
+        """Raises unless the parameters behind ``nodes`` have the rank weights of this key.
 
         All ranks decide alike, so none is left waiting in its backward pass.
         """
-        if fault := self._fault(division, nodes):
+        if fault := self._fault(weights_key, nodes):
             raise UsageError(
                 f"loader.{call}(with_grad=True): the gradient needs the batch's rank weights, but "
                 f"{fault}"
             )
 
-    def _fault(self, division: int, nodes: Sequence[Node]) -> str:
+    def _fault(self, weights_key: int, nodes: Sequence[Node]) -> str:
         optimizers = self._optimizers()
         if not optimizers:
             return f"the loader has no optimizer. {_PASS_OPTIMIZERS}"
@@ -104,14 +106,16 @@ class PartWeights:
                 "set_weight() has replaced them. Remove that call; to weight a mean by its number "
                 "of terms, use loader.mean(loss, count, with_grad=True)"
             )
-        if not all(_has_weights(each._reducer._tracked, division) for each in optimizers):
+        if not all(_has_weights(each._reducer._tracked, weights_key) for each in optimizers):
             return (
                 "the optimizer has those of another batch, or the loader has ended. Call "
                 "backward() before you take the next batch. With a prefetcher or zipped loaders, "
                 "pass drop_last=True and batch sizes that are multiples of "
                 f"{len(self.process_set.ranks)}. {DATA_PARALLEL_REMEDY}"
             )
-        others = [each for each in TrackedParameters.instances if not _has_weights(each, division)]
+        others = [
+            each for each in TrackedParameters.instances if not _has_weights(each, weights_key)
+        ]
         if others:
             unweighted = {id(parameter) for each in others for parameter in each.parameters}
             unweighted -= self.parameters()
@@ -132,12 +136,12 @@ def optimizers_with_loader() -> list[DistributedOptimizer]:
     return [each for each in alive if each is not None]
 
 
-def _has_weights(parameters: TrackedParameters, division: int) -> bool:
-    """Returns whether the optimizer of these parameters has the rank weights of the division."""
+def _has_weights(parameters: TrackedParameters, weights_key: int) -> bool:
+    """Returns whether the optimizer of these parameters has the rank weights of this key."""
     for reducer, source in _sources.items():
         if reducer._tracked is parameters and (optimizer := source.optimizer()) is not None:
-            return optimizer._script_weight is None and source.division == division
-    return not division and parameters.weight is None
+            return optimizer._script_weight is None and source.weights_key == weights_key
+    return not weights_key and parameters.weight is None
 
 
 def _has_unreported_passes(optimizer: DistributedOptimizer) -> bool:
@@ -188,10 +192,10 @@ def _check_same_division(other: Pass | None, current: Pass) -> None:
     is_different = False
     if other is not None and other.original is not current.original and _awaits_backward(other):
         current.zipped_check, other.zipped_check = other.prefetch_check, current.prefetch_check
-        if is_different := other.division != current.division:
+        if is_different := other.weights_key != current.weights_key:
             other.has_gradients = False  # check_weighted would name another remedy
     elif (zipped := current.zipped_check) is not None:  # the script may repeat its batches
-        is_different = zipped.is_complete and zipped.divisions != {current.division}
+        is_different = zipped.is_complete and zipped.weights_keys != {current.weights_key}
     if is_different:
         warn(
             "wrap_loader: the optimizer has got batches of two loaders that the ranks divide in "

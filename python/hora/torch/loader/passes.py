@@ -118,9 +118,9 @@ class Pass:
         return self.counts_at_batch.total > self._training_at_start
 
     @property
-    def division(self) -> int:
-        """The ``division`` of the latest batch."""
-        return 0 if self.latest is None else self.latest.division
+    def weights_key(self) -> int:
+        """The ``weights_key`` of the latest batch."""
+        return 0 if self.latest is None else self.latest.weights_key
 
     def take(self) -> bool:
         """Counts the oldest part that is being loaded as yielded. Returns False without one."""

@@ -70,26 +70,26 @@ class PrefetchCheck:
     ``torch.compile`` traces ``check_call``, which therefore reads no value that each step changes.
 
     Attributes:
-        divisions: The ``Part.division`` of each batch so far.
-        is_complete: Whether ``divisions`` covers the whole iteration.
+        weights_keys: The ``Part.weights_key`` of each batch so far.
+        is_complete: Whether ``weights_keys`` covers the whole iteration.
         is_left: Whether the script has dropped the iterator.
         other: The check of an iteration that has yielded a batch since the latest one of this.
     """
 
     def __init__(self, rank: int, ranks: int) -> None:
-        self.divisions: set[int] = set()
+        self.weights_keys: set[int] = set()
         self.is_complete = self.is_left = False
         self.other: PrefetchCheck | None = None
         self._may_warn = rank == 0
         self._ranks = ranks
-        self._latest = 0  # the division of the latest batch
+        self._latest = 0  # the weights key of the latest batch
         self._batches = 0
         self._last_two: deque[weakref.ref[Any] | None] = deque(maxlen=2)
         self._thread = 0  # the one that has taken the latest batch
         self._has_gradients = False
         self._training_at_batch = 0
 
-        # Whether the batches differ in their divisions, and in the ranks that have no sample.
+        # Whether the batches differ in their weights keys, and in the ranks that have no sample.
         self._sizes_vary = self._repeats_vary = False
         self._own_repeats_vary = False  # without the previous iteration; equal on all ranks
         self._is_used = self._is_trained = False  # any batch so far
@@ -105,27 +105,27 @@ class PrefetchCheck:
         """Adds the loader's previous iteration if a window of batches may span both."""
         is_ahead = previous._is_ahead_of_training and previous._is_trained
         if is_ahead and not previous._has_new_training:
-            self.divisions |= previous.divisions
+            self.weights_keys |= previous.weights_keys
             self._is_ahead_of_training = previous._may_warn
 
-    def count_batch(self, batch: object, division: int) -> None:
+    def count_batch(self, batch: object, weights_key: int) -> None:
         """Records a batch that the script has taken."""
         self._end_batch()
         for name, is_called in self._is_called.items():
             self._has_gap[name] |= self._batches > 0 and not is_called
             self._is_called[name] = False
-        if self._batches and self._effect(division, False) != self._effect(self._latest, False):
+        if self._batches and self._effect(weights_key, False) != self._effect(self._latest, False):
             self._own_repeats_vary = True
         self._batches += 1
-        self._latest, self._thread, self.other = division, get_ident(), None
+        self._latest, self._thread, self.other = weights_key, get_ident(), None
         self._training_at_batch = counts.total
         self._has_gradients |= torch.is_grad_enabled()
         if self._may_warn:
             self._last_two.append(reference_to(batch))
-        if division not in self.divisions or self._batches == 1:
-            self.divisions.add(division)
-            self._sizes_vary = len(self.divisions) > 1
-            self._repeats_vary = len({self._effect(each, False) for each in self.divisions}) > 1
+        if weights_key not in self.weights_keys or self._batches == 1:
+            self.weights_keys.add(weights_key)
+            self._sizes_vary = len(self.weights_keys) > 1
+            self._repeats_vary = len({self._effect(each, False) for each in self.weights_keys}) > 1
 
     def count_end(self) -> None:
         """Records that the script has asked for a batch after the last one."""
@@ -157,9 +157,9 @@ class PrefetchCheck:
         """Whether the batch before the latest one, or the only batch, may still exist."""
         return any(each is None or each() is not None for each in islice(self._last_two, 1))
 
-    def _effect(self, division: int, needs_sizes: bool) -> int:
-        """Returns a number that is equal for two divisions if they give a use the same result."""
-        return division if needs_sizes or division < self._ranks else 0
+    def _effect(self, weights_key: int, needs_sizes: bool) -> int:
+        """Returns a number that is equal for two weights keys if they give a use the same result."""
+        return weights_key if needs_sizes or weights_key < self._ranks else 0
 
     # --- the uses --------------------------------------------------------------------------------
 
@@ -209,7 +209,7 @@ class PrefetchCheck:
         if self.is_complete:  # a step alone ends an accumulation, and a pass alone does not train
             self._has_late_backward |= has_backward
             has_batches = self._has_gradients and (is_ahead or self._keeps_batches)
-            needs_weights = any(self._effect(each, needs_sizes) for each in self.divisions)
+            needs_weights = any(self._effect(each, needs_sizes) for each in self.weights_keys)
             if not (self._has_late_backward or self._is_trained):
                 is_doubtful, cause = is_step and self._has_gradients and needs_weights, _ASSIGNED
             else:

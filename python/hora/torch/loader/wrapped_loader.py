@@ -254,7 +254,7 @@ class WrappedLoader(DataLoader[T_co]):
         if with_grad:
             if self._draw_check is not None:
                 self._draw_check.has_shared_loss = True
-            check_weights = partial(self._weights.check_cancel, call, part.division)
+            check_weights = partial(self._weights.check_cancel, call, part.weights_key)
             attach = BatchGradient(
                 call, self._process_set, part, check_weights, self._weights.parameters
             ).attach
@@ -438,7 +438,7 @@ class _Iterator:
             raise
         source.take()
         loader._on_batch(source)
-        source.prefetch_check.count_batch(batch, source.division)
+        source.prefetch_check.count_batch(batch, source.weights_key)
         return batch
 
     def __del__(self) -> None:

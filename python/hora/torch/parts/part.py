@@ -20,7 +20,7 @@ class Part(NamedTuple):
     positions: Sequence[int]  # of ``keys`` in ``batch``
 
     @property
-    def division(self) -> int:
+    def weights_key(self) -> int:
         """A number that is equal for two batches if they need the same rank weights."""
         return 0 if self.is_equal else self.total
 
