@@ -158,7 +158,7 @@ class PrefetchCheck:
         return any(each is None or each() is not None for each in islice(self._last_two, 1))
 
     def _effect(self, weights_key: int, needs_sizes: bool) -> int:
-        """Returns a number that is equal for two weights keys if they give a use the same result."""
+        """Returns a number that is equal for two keys if they give a use the same result."""
         return weights_key if needs_sizes or weights_key < self._ranks else 0
 
     # --- the uses --------------------------------------------------------------------------------
