@@ -62,7 +62,9 @@ INSPECTING_FILES = {
     "torch/optimizer/reducer/usage_errors.py": "unit/distributed/test_callers.py",
     # These depend on Python or on the script, and match no name in PyTorch's frames.
     "_internal/script_warnings.py": "unit/package/test_script_warnings.py",
+    "cli/verify/worker/computation.py": "unit/cli/test_verify_worker.py",
     "cli/verify/worker/seeds.py": "integration/cli/test_verify.py",
+    "cli/verify/worker/session.py": "integration/cli/test_verify_data_parallel.py",
     "core/exit_hooks.py": "integration/distributed/test_distributed.py",
     "elastic/retry_loop.py": "integration/elastic/test_elastic_stages.py",
     "elastic/stages/signature.py": "unit/elastic/test_stage_records.py",

@@ -143,14 +143,17 @@ def test_each_model_with_a_mask_gets_its_verdict_and_its_cause(tmp_path, monkeyp
 
         reference, converted = map(steps_of, runs)
         further = SimpleNamespace(
-            reference=lambda *_, **__: reference, on_one_rank=lambda _: reference
+            reference=lambda *_, **__: reference,
+            on_one_rank=lambda _: reference,
+            with_examined_totals=lambda _: converted,
         )
         return compare(reference, converted, further)
 
     cases = (MASKED.format(definitions) for definitions, _, _ in CASES.values())
     (tmp_path / "train.py").write_text(START + "".join(cases))
     monkeypatch.chdir(tmp_path)
-    runs = [jobs.run(jobs.Task(["train.py"], size, 2 * len(CASES))) for size in (1, 2)]
+    task = jobs.Task(["train.py"], 2, 2 * len(CASES), examines_totals=True)
+    runs = [jobs.run(replace(task, size=size)) for size in (1, 2)]
     assert not [run.failure for run in runs if run.failure]
     wrong = []
     for index, (name, (_, expected, part)) in enumerate(CASES.items()):

@@ -173,6 +173,10 @@ class _FurtherRuns:
             return self.first
         return self.run(replace(self.converted, size=1, steps=steps), ", to find the cause")
 
+    def with_examined_totals(self, steps: int) -> Run:
+        task = replace(self.converted, steps=steps, examines_totals=True)
+        return self.run(task, " again, to find the cause")
+
     def with_own_noise(self, steps: int) -> Run:
         task = replace(self.converted, steps=steps, keeps_noise=True)
         return self.run(task, " again, with its own random numbers")

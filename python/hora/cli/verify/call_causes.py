@@ -39,6 +39,8 @@ def call_cause(calls: Sequence[CallDifference]) -> Cause | None:
         cause = _padding(calls) or _wrong_argument(first) or cause or _interaction(first)
         amount = f" by {first.distance:.2g} of its norm" if first.distance < math.inf else ""
         symptom = f"The {first.result} of {first.function} differs from the undivided one{amount}"
+        if first.distance <= first.tolerance / 100:
+            symptom = f"The gradient of {first.function} differs from the undivided one"
         return Cause(f"{symptom}. {cause.text}", cause.remedy)
     return None
 

@@ -43,6 +43,9 @@ class FurtherRuns(Protocol):
     def on_one_rank(self, steps: int) -> Run:
         """Returns a run of the converted script on one rank."""
 
+    def with_examined_totals(self, steps: int) -> Run:
+        """Runs the converted script with ``Task.examines_totals``."""
+
     def with_own_noise(self, steps: int) -> Run:
         """Runs the converted script with its own seeds and random numbers."""
 
@@ -134,10 +137,19 @@ def _explain(difference: Difference, further: FurtherRuns) -> Verdict:
         return Verdict(verdict.status, [*verdict.paragraphs, f"With that randomness: {summary}"])
     on_one_rank = partial(further.on_one_rank, difference.index + 1)
     found = [certain] if certain else causes.find_causes(difference, on_one_rank)
+    if not found and converted.uses_data_parallel:
+        found = _cause_in_totals(difference.index, further)
     verdict = _differ(summary, found, converted)
     if converted.failure:
         verdict.paragraphs.append(f"Later, {converted.label} {converted.failure}")
     return verdict
+
+
+def _cause_in_totals(index: int, further: FurtherRuns) -> list[Cause]:
+    """Finds a term that changes a gradient, although rounding hides it in the loss."""
+    run = further.with_examined_totals(index + 1)
+    calls = call_causes.differing_calls(run, range(len(run.steps))[index : index + 1])
+    return list(filter(None, map(call_causes.call_cause, calls)))[:1]
 
 
 def _describe(difference: Difference) -> str:

@@ -42,6 +42,8 @@ class Task:
         has_other_seeds: Changes the random numbers of a step that the worker cannot replace.
         keeps_noise: The script keeps its own seeds and random numbers.
         has_manual_steps: The reference has no optimizer, so the script's may never take a step.
+        examines_totals: Records the gradients of ``batch_mean`` and ``batch_sum`` even in a call
+            whose results agree.
         statistics: Those that each ``BatchNorm`` uses after the first step. The reference gets
             None, and measures them.
         kept: The folders in which the script changes the real files.
@@ -54,6 +56,7 @@ class Task:
     has_other_seeds: bool = False
     keeps_noise: bool = False
     has_manual_steps: bool = False
+    examines_totals: bool = False
     statistics: dict[str, Statistics] | None = None
     kept: Sequence[str] = ()
 

@@ -62,7 +62,9 @@ def verdict_of(tmp_path_factory):
     def verdict(name):
         reference = steps_of(original, name)
         further = SimpleNamespace(
-            reference=lambda *_, **__: reference, on_one_rank=lambda _: reference
+            reference=lambda *_, **__: reference,
+            on_one_rank=lambda _: reference,
+            with_examined_totals=lambda _: steps_of(converted, name),
         )
         status, paragraphs = compare(reference, steps_of(converted, name), further)
         text = " ".join(paragraphs)
@@ -116,6 +118,14 @@ def test_fill_value_does_not_hide_a_loss_over_the_padding(verify):
         """
     status, output = verify(script([case]), "-np", "2")
     assert status == 1 and "it uses the padded positions of the result of Text" in output, output
+
+
+@pytest.mark.full
+def test_further_run_finds_a_term_that_rounding_hides_in_the_loss(verify):
+    case = MISTAKES["small auxiliary loss of one parameter"][0].replace("/ 1000", "/ 1000 + 99")
+    status, output = verify(script([case]), "-np", "2")
+    assert status == 1 and "The gradient of loss differs" in output, output
+    assert "The rows interact: the value of batch_mean" in output, output
 
 
 @pytest.mark.full

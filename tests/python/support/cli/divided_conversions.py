@@ -241,6 +241,10 @@ CORRECT = WITHOUT_LOADER | {
             return pooled(model(ids, mask), mask)
         call = lambda ids: encode(ids, ids != 0)
         """,
+    "vmap around the call": """\
+        model = divide(nn.Linear(8, 3))
+        call = lambda x: model(x) + torch.vmap(model)(x[:, None])[:, 0]
+        """,
     "checkpoint around the call": """\
         divided = divide(model)
         call = lambda x: checkpoint(divided, x, use_reentrant=False)

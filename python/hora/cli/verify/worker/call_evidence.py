@@ -65,11 +65,18 @@ class Experiments:
         ]
         distance, path = max(measured, key=lambda each: each[0], default=(0.0, ()))
         known = session.step.call_differences.get(self._function)
-        if distance <= (_ROUNDING if known is None else 2 * known.distance):
+        is_equal = distance <= _ROUNDING
+        if is_equal and (has_other_draws or not (session.task.examines_totals and measured)):
+            return
+        if known is not None and distance <= 2 * known.distance:
             return
         tolerance = tolerance_for(has_16_bits=session.models.has_16_bits())
         name = path_text("result", path)
         found = CallDifference(self._function, name, distance, tolerance, has_other_draws)
+        if is_equal:
+            self._measure_terms(found)
+            session.step.call_differences[self._function] = found
+            return
         expected, actual = self._whole.results[path], results[path]
         if isinstance(actual, ARRAYS) and isinstance(expected, ARRAYS):
             dim = dim_of("out_dims", self._options.out_dims, path)
@@ -94,12 +101,15 @@ class Experiments:
         names = self._lists_of_rows(_LARGEST_DISTANCE)
         return _hint(call_causes.whole_lists(names)) if names else ""
 
-    def _explain(self, found: CallDifference) -> None:
+    def _measure_terms(self, found: CallDifference) -> None:
         found.has_unequal_samples = any(map(_has_unequal_samples, self._leaves))
         found.whole_terms = self._gradients(self._whole)
         for rows, widths in self._pieces():
             trial = self._run(rows, widths)
             found.piece_terms.append(self._gradients(trial) if trial else [])
+
+    def _explain(self, found: CallDifference) -> None:
+        self._measure_terms(found)
         self._explain_padding(found)
         if not found.padding and (base := self._distance_of_halves(self._leaves)) > _ROUNDING:
             limit = min(base, 1) * _MIN_SHARE
