@@ -35,7 +35,7 @@ _SURPLUS_REMEDIES = {
 
 def notes_on(runs: Sequence[Run]) -> list[str]:
     """Returns the paragraphs for all runs of the command."""
-    found = []
+    found: list[str] = []
     if converted := next((each for each in runs if len(each.processes) > 1), None):
         found += _undivided_computation(converted), _shared_files(converted), _surplus(converted)
     return list(filter(None, [*found, _discarded_files(runs)]))

@@ -75,14 +75,19 @@ class _Left(NamedTuple):
     join: Join
 
 
+def runs_undivided(history: History) -> bool:
+    """Returns whether a call of a divided function is an ordinary call, at any number of ranks."""
+    if not runtime.is_initialized() or enclosing_span() is not None:
+        return True
+    if torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0:
+        return True  # the collectives would drop the tangents or the batch dimensions
+    return is_recorded(history)
+
+
 @never_compile
 def start_call(function: Function) -> Call | None:
     """Returns a new call, or None if the function runs undivided."""
-    if not runtime.is_initialized() or enclosing_span() is not None:
-        return None
-    if torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0:
-        return None  # the collectives would drop the tangents or the batch dimensions
-    if is_recorded(function.history):
+    if runs_undivided(function.history):
         return None
     call_counts.with_grad += torch.is_grad_enabled()
     return None if runtime.size() == 1 and function.options.mask is None else Call(function)

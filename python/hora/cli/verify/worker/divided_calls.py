@@ -24,14 +24,12 @@ from hora.cli.verify.worker.sketches import byte_count
 from hora.cli.verify.worker.trials import GeneratorStates, Trials, results_of
 from hora.errors import HoraError, UsageError
 from hora.torch.divided.arguments import Arguments
-from hora.torch.divided.call import Call
+from hora.torch.divided.call import Call, runs_undivided
 from hora.torch.divided.division import Division
 from hora.torch.divided.fields import without_fields
 from hora.torch.divided.leaves import has_leaves
 from hora.torch.divided.observer import Definition, PieceArguments
 from hora.torch.divided.options import dim_of
-from hora.torch.divided.scope import enclosing_span
-from hora.torch.divided.tracing import is_recorded
 from hora.torch.generators import generator_of
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.parts.containers import flatten, replace
@@ -64,8 +62,7 @@ class _Calls:
                 return function(*args, **kwargs)
             if session.task.size == 1:
                 return _run_undivided(session, shared, function, (args, kwargs))
-            is_divided = runtime.is_initialized() and enclosing_span() is None
-            if not is_divided or session.has_ended or is_recorded(shared.history):
+            if session.has_ended or runs_undivided(shared.history):
                 return divided(*args, **kwargs)
             with session.computation.divided_call():
                 check = _Check(session, shared, function, created(), (args, kwargs))
@@ -156,8 +153,7 @@ class _Check:
             if not isinstance(error, HoraError) and (experiments := self._experiments()):
                 session.hint = experiments.explain_error()
             raise
-        if self._divided is None:  # as under a transform of torch.func
-            return result
+        assert self._divided is not None
         arguments, division = self._divided
         session.step.largest_call = max(session.step.largest_call, division.part.total)
         if experiments := self._experiments():
