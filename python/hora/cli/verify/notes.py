@@ -23,7 +23,7 @@ _SURPLUS_REMEDIES = {
         "if the dataset has __getitem__ and the loader has batches of indices",
     ),
     Surplus.EXCHANGED: (
-        "received, as whole batches. Name the fields that only divided calls read:",
+        "received, as whole batches. With the default collate_fn, name the largest fields:",
         "loader = hvd.parallel_loader(loader, divided=0)",
     ),
     Surplus.RESULTS: (
