@@ -42,8 +42,10 @@ def time_added_by_whole_batch_loss(bench: Bench) -> None:
     """Time that data_parallel, gather or mean adds to a step, on one host and with 10 Gbit/s."""
     for layout, classes in itertools.product(filter(bench.selects, LAYOUTS), CLASS_COUNTS):
         job = JobSpec(KEEP_FREED_MEMORY, Link(mbit=10_000) if LAYOUTS[layout] > 1 else None)
+        # An optimizer that has had batches of wrap_loader adds an allreduce to each divided call.
+        jobs = dict.fromkeys((DIVIDED, loader_steps.WHOLE_BATCHES), replace(job, label=DIVIDED))
         variants = [
-            Variant(call, loader_steps.step_with, (call, classes), job)
+            Variant(call, loader_steps.step_with, (call, classes), jobs.get(call, job))
             for call in loader_steps.CALLS
         ]
         times = bench.times(variants, seconds=5, pairs=list(loader_steps.BASELINES.items()))

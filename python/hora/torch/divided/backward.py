@@ -10,6 +10,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from operator import attrgetter
 from typing import Any, cast
 
 import torch
@@ -35,6 +36,7 @@ from hora.torch.parts.rows import gather_rows
 from hora.torch_patches.backward_calls import Engine, EngineCall, Layer, patch_backward
 
 _NAME = "data_parallel.autograd"
+_NUMBER = attrgetter("number")
 # The calls whose nodes a pass may reach. The nodes of its results keep a call in this set. Without
 # them, the script may still hold a tensor from inside the latest call, until the next step.
 _live_calls: weakref.WeakSet[Owner] = weakref.WeakSet()
@@ -46,6 +48,7 @@ class _Pass(Pass):
 
     Attributes:
         outer: The pass whose node has started this one, as a reentrant checkpoint does.
+        is_shared: The job has other ranks.
         key: Set if the other ranks make the same pass, and this one is the outermost.
         failure: Set once the ranks have agreed on an error.
     """
@@ -55,6 +58,7 @@ class _Pass(Pass):
         is_nested = running_passes and torch._C._current_autograd_node() is not None
         self.outer = cast("_Pass", running_passes[-1]) if is_nested else None
         self.roots = nodes_of(arguments.tensors)
+        self.is_shared = runtime.is_initialized() and runtime.size() > 1
         self.accumulates = arguments.accumulate_grad
         self.key: PassKey | None = None
         self.failure: Failure | None = None
@@ -62,7 +66,7 @@ class _Pass(Pass):
     @property
     def calls(self) -> list[Captured]:
         """What the calls of the pass have read, in the same order on all ranks."""
-        return [each.captured for each in sorted(self.owners, key=lambda each: each.number)]
+        return [each.captured for each in sorted(self.owners, key=_NUMBER)]
 
 
 def watch_backward_passes(call: Owner) -> None:
@@ -141,13 +145,14 @@ def _find_calls(current: _Pass, arguments: EngineCall) -> None:
     owners = {each.crossing.owner for each in nodes if hasattr(each, "crossing")}
     # A checkpoint may hide the calls until it recomputes them.
     first = owners or (_latest_call if any(map(is_checkpoint, nodes)) else ())
-    if first and current.outer is None and runtime.is_initialized() and runtime.size() > 1:
-        latest = max(first, key=lambda each: each.number)
+    if first and current.outer is None and current.is_shared:
+        latest = max(first, key=_NUMBER)
         latest.passes += 1
         current.key = latest.number, latest.passes
     # Otherwise, it suffices that the crossings of earlier calls add their owners when they run.
     needs_all = arguments.inputs or arguments.create_graph
-    if owners and (needs_all or any(each.results for each in _live_calls if each not in owners)):
+    has_earlier = len(_live_calls) > len(owners)
+    if owners and (needs_all or (has_earlier and any(each.results for each in _live_calls))):
         owners |= {x.crossing.owner for x in graph_nodes(current.roots) if hasattr(x, "crossing")}
     current.owners = owners
     if owners and arguments.create_graph:
@@ -167,10 +172,9 @@ def _merged(calls: Sequence[Captured]) -> Captured:
 
 
 def _run_pass(engine: Engine, arguments: EngineCall, current: _Pass) -> Any:
-    is_shared = runtime.is_initialized() and runtime.size() > 1
+    is_shared = current.is_shared
     if is_shared and current.owners and (arguments.accumulate_grad or has_wrapped_loader()):
-        is_hidden = any(each.has_checkpoint for each in current.calls)
-        check_rank_weights(current.roots, has_hidden_leaves=is_hidden)
+        check_rank_weights(current.roots, current.owners)
     if not arguments.accumulate_grad:
         return _grad(engine, arguments, current) if current.owners else engine(arguments)
     outer = current.outer
@@ -194,8 +198,13 @@ def _average_leaves(leaves: list[torch.Tensor], inputs: Sequence[Any], current: 
         requested = {id(getattr(getattr(x, "node", None), "variable", x)) for x in inputs}
         leaves = [each for each in leaves if id(each) in requested]
     unreduced = leaf_gradients.without_optimizer(leaves, current.reducers)
-    with _naming_the_remedy():
-        leaf_gradients.end_pass(current.calls, unreduced, current)
+    if (
+        unreduced
+        or leaf_gradients.deferred.is_due
+        or any(x.captured.has_unreduced for x in current.owners)
+    ):
+        with _naming_the_remedy():
+            leaf_gradients.end_pass(current.calls, unreduced, current)
 
 
 def _hidden_leaves(roots: list[Any]) -> list[torch.Tensor]:
@@ -262,7 +271,7 @@ def _grad(engine: Engine, arguments: EngineCall, current: _Pass) -> Any:
     selected = [index for index, each in enumerate(arguments.inputs) if is_local(each)]
     with _naming_the_remedy():
         if selected and current.key is not None:
-            _check_all_ranks_differentiate(min(current.owners, key=lambda each: each.number).name)
+            _check_all_ranks_differentiate(min(current.owners, key=_NUMBER).name)
         return grad_with_averages(engine, arguments, selected, average)
 
 

@@ -127,7 +127,7 @@ def _of_array(array: NDArray[Any]) -> float:
 def _of_tensor(tensor: torch.Tensor) -> Fingerprint:
     if not (tensor.is_cpu or tensor.is_cuda):
         return 0.0
-    tensor = tensor.detach()
+    tensor = tensor.detach() if tensor.requires_grad else tensor
     if tensor.layout is not torch.strided or tensor.is_nested:
         return _combined([_of_tensor(each) for each in _components(tensor) if each.numel()])
     if tensor.is_quantized and tensor.qscheme() != torch.per_tensor_affine:

@@ -104,16 +104,27 @@ class _Torch:
     def __init__(self, generator: torch.Generator, offset: int) -> None:
         self._generator = generator
         self._shared = generator.get_state()
-        generator.manual_seed((zlib.crc32(self._shared.numpy().data) + offset) % _SEED_LIMIT)
-        self._own = generator.get_state().numpy().tobytes()
+        seed = (zlib.crc32(_bytes_of(self._shared)) + offset) % _SEED_LIMIT
+        generator.manual_seed(seed)
+        is_on_host = generator.device.type == "cpu"
+        self._own = _seeded_state(seed) if is_on_host else _bytes_of(generator.get_state())
 
     def restore(self) -> bool:
-        has_drawn = self._generator.get_state().numpy().tobytes() != self._own
+        has_drawn = _bytes_of(self._generator.get_state()) != self._own
         self._generator.set_state(self._shared)
         return has_drawn
 
     def advance(self) -> None:
         torch.empty((), device=self._generator.device).random_(generator=self._generator)
+
+
+def _bytes_of(state: torch.Tensor) -> bytes:
+    return ctypes.string_at(state.data_ptr(), state.numel())  # numpy() takes several times as long
+
+
+@functools.lru_cache(maxsize=1)  # the seed changes only if the script draws from the generator
+def _seeded_state(seed: int) -> bytes:
+    return _bytes_of(torch.Generator().manual_seed(seed).get_state())
 
 
 class _Python:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import nn
@@ -33,17 +33,18 @@ from hora.torch_patches.optimizer_steps import patch_steps
 
 
 def without_optimizer(
-    leaves: Iterable[torch.Tensor], reached: set[int] | None = None
+    leaves: Sequence[torch.Tensor], reached: set[int] | None = None
 ) -> list[torch.Tensor]:
     """Returns the leaves that no optimizer of hora reduces over all ranks.
 
     An optimizer also reduces the other parameters of its model, if the pass reaches it. ``reached``
     has the ``id`` of each such reducer. By default, it is those that hold one of ``leaves``.
     """
-    unheld = {id(each): each for each in leaves}
-    ids, hooked = set(unheld), GradientReducer.hooked_parameters(set_id=0)
-    if hooked >= ids:
+    hooked = GradientReducer.hooked_parameters(set_id=0)
+    if hooked.issuperset(map(id, leaves)):
         return []
+    unheld = {id(each): each for each in leaves}
+    ids = set(unheld)
     for each in all_passes():
         others, reducer = each.extra.other_parameters, each.reducer
         if not others or reducer.set_id or reducer.is_suspended:
@@ -109,7 +110,7 @@ class PendingLeaves:
         """Raises if the optimizer has used a gradient whose average is still due."""
         if self.is_due and hasattr(optimizer, "param_groups"):
             ids = set(map(id, self.leaves()))
-            if without_optimizer(x for x in parameters_of(optimizer) if id(x) in ids):
+            if without_optimizer([x for x in parameters_of(optimizer) if id(x) in ids]):
                 raise UsageError(
                     f"data_parallel: this {type(optimizer).__name__} has stepped on gradients that "
                     "cover only this rank's rows, because the latest backward() ran inside "
@@ -137,7 +138,7 @@ def end_pass(calls: Sequence[Captured], leaves: Sequence[torch.Tensor], current:
 def end_nested_pass(calls: Sequence[Captured], current: Pass) -> None:
     """Averages the plain tensors. A checkpoint around the calls passes on their gradients next."""
     if any(each.has_others and each.has_unreduced for each in calls):
-        plain = (x for each in calls for x in each.leaves if not isinstance(x, nn.Parameter))
+        plain = [x for each in calls for x in each.leaves if not isinstance(x, nn.Parameter)]
         _average(match_leaves([], without_optimizer(plain)), current)
 
 

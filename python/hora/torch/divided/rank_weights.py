@@ -7,11 +7,12 @@ differ in size, and so may a script with ``set_weight``.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from hora.errors import UsageError
 from hora.process_sets import global_process_set
+from hora.torch.divided.crossings import Owner
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.replica_check import allreduce_max
@@ -25,7 +26,7 @@ def has_wrapped_loader() -> bool:
     return any(each.has_loader for each in TrackedParameters.instances)
 
 
-def check_rank_weights(roots: Sequence[Any], *, has_hidden_leaves: bool) -> None:
+def check_rank_weights(roots: Sequence[Any], owners: Iterable[Owner]) -> None:
     """Raises if the pass reaches an optimizer with unequal weights. Collective if any has one."""
     weighted = [x for x in TrackedParameters.instances if x.weight is not None and not x.set_id]
     if not weighted:
@@ -33,6 +34,7 @@ def check_rank_weights(roots: Sequence[Any], *, has_hidden_leaves: bool) -> None
     held = {id(parameter) for each in weighted for parameter in each.parameters}
     reached = (id(getattr(each, "variable", None)) for each in graph_nodes(roots))
     digest = zlib.crc32(repr(sorted({each.weight or 0.0 for each in weighted})).encode())
+    has_hidden_leaves = any(each.captured.has_checkpoint for each in owners)
     own = [has_hidden_leaves or not held.isdisjoint(reached), digest, -digest]
     is_reached, largest, smallest = allreduce_max(own, global_process_set, "data_parallel.weights")
     if is_reached and largest != -smallest:
