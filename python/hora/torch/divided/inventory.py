@@ -120,7 +120,9 @@ class Inventory:
     def parameters(self) -> list[torch.Tensor]:
         """Returns the parameters that need a gradient, in the same order on all ranks."""
         slots = ((each.layer(), each.name) for each in self._slots[0])
-        found = (layer._parameters.get(name) for layer, name in slots if layer is not None)
+        found = (
+            x._parameters[name] for x, name in slots if x is not None and name in x._parameters
+        )
         return [each for each in found if each is not None and each.requires_grad]
 
     def sample(self, number: int) -> Iterator[tuple[Slot, torch.Tensor]]:
