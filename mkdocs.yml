@@ -38,6 +38,7 @@ nav:
       - guides/dividing-a-model.md
       - guides/balancing.md
       - guides/loading.md
+      - guides/trainers.md
       - guides/sharded-data.md
       - guides/verify.md
       - guides/collectives.md

@@ -1,4 +1,4 @@
-"""The manual's examples for TensorFlow, Keras, Optuna and loggers, and for Ray and Spark."""
+"""The manual's examples for TensorFlow, Keras, Lightning, Optuna, loggers, Ray and Spark."""
 
 from __future__ import annotations
 
@@ -86,6 +86,29 @@ for is_divided in (False, True):
 torch.testing.assert_close(trials[1], trials[0], rtol=0, atol=1e-5)
 assert len(trials[1]) > 10 and hvd.allgather_object(trials[1]) == [trials[1]] * 2
 """
+# The program around the example of Lightning. A plain loop gives the expected weights.
+_FIT = """
+import torch
+
+
+def Net():
+    torch.manual_seed(0)
+    return torch.nn.Linear(4, 2)
+
+
+torch.manual_seed(1)
+dataset = torch.utils.data.TensorDataset(torch.randn(20, 4), torch.arange(20) % 2)
+loader = torch.utils.data.DataLoader(dataset, 7)
+expected = Net()
+optimizer = torch.optim.AdamW(expected.parameters())
+for inputs, labels in [*loader] * 3:
+    optimizer.zero_grad()
+    torch.nn.functional.cross_entropy(expected(inputs), labels).backward()
+    optimizer.step()
+{example}
+assert hvd.size() == 2
+torch.testing.assert_close(classifier.network.state_dict(), expected.state_dict())
+"""
 
 
 @needs("tensorboardX", "tqdm")
@@ -98,6 +121,13 @@ def test_lines_for_loggers_give_the_outputs_of_one_process(tmp_path):
 def test_search_with_a_seeded_sampler_has_the_trials_of_one_process(tmp_path):
     (block,) = manual.python("optuna")
     (tmp_path / "program.py").write_text(_SEARCH.format(example=block.text))
+    run(HORARUN, str(tmp_path / "program.py"), tmp_path)
+
+
+@needs("lightning")
+def test_lightning_module_gets_the_weights_of_one_process(tmp_path):
+    (block,) = manual.python("lightning")
+    (tmp_path / "program.py").write_text(_FIT.format(example=block.text))
     run(HORARUN, str(tmp_path / "program.py"), tmp_path)
 
 

@@ -16,6 +16,7 @@ _NEEDS = {
     "hora.keras": "framework",
     "import jax": "framework",
     "optuna.": "optuna",
+    "L.Trainer(": "lightning",
     "hora.ray": "cluster",
     "hora.spark": "cluster",
     "torch.cuda": "gpu",
