@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -17,6 +17,7 @@ _ITEMS_PER_CALL = 8  # a model with n modules and tensors is searched again afte
 _MIN_CALLS_PER_SEARCH = 16
 TENSORS_PER_CALL = 4  # of each kind
 TENSORS_IN_FIRST_CALL = 1024
+_BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 Layer = weakref.ref[nn.Module]
 
@@ -59,6 +60,7 @@ class Inventory:
         self._models = {name: weakref.ref(each) for name, each in models.items()}
         self._slots: tuple[list[Slot], ...] = ()  # of each kind
         self._in_ddp: set[Layer] = set()
+        self._attributes: list[tuple[Layer, str]] = []  # those that may hold unregistered leaves
         self._averaged: tuple[list[int], NormLayers] | None = None  # for these optimizers
         self._calls_until_search = 0
         self._sizes: list[tuple[int, int, int]] = []  # of each model's own dictionaries
@@ -80,7 +82,7 @@ class Inventory:
         counts = list(map(len, self._slots))
         self._slots, self.lazy_layers, self._averaged = ([], [], []), [], None
         self.parameter_ids, self.norm_layers, self._in_ddp = set(), {}, set()
-        self.ddp_models = []
+        self.ddp_models, self._attributes = [], []
         seen: set[int] = set()
         for name, model in zip(self._models, models, strict=True):
             self._add(model, f"{name}." if len(models) > 1 else "", seen)
@@ -107,6 +109,8 @@ class Inventory:
                     statistics.append(Slot(layer, prefix, name, "running statistic"))
                 elif name not in module._non_persistent_buffers_set:
                     buffers.append(Slot(layer, prefix, name, "buffer"))
+        attributes = (x for x in vars(module).items() if x[0] not in _BASE_ATTRIBUTES)
+        self._attributes += ((layer, name) for name, value in attributes if _items_of(value))
         if is_uninitialized(module):
             self.lazy_layers.append(layer)
         for name, child in module._modules.items():
@@ -124,6 +128,15 @@ class Inventory:
             x._parameters[name] for x, name in slots if x is not None and name in x._parameters
         )
         return [each for each in found if each is not None and each.requires_grad]
+
+    def unregistered_leaves(self) -> list[torch.Tensor]:
+        """Returns the other leaves in the modules' attributes, in the same order on all ranks."""
+        values = (getattr(layer(), name, None) for layer, name in self._attributes)
+        found: list[Any] = []
+        for item in (item for each in values for item in _items_of(each)):
+            found += item.parameters() if isinstance(item, nn.Module) else [item]
+        others = (x for x in found if isinstance(x, torch.Tensor) and x.requires_grad and x.is_leaf)
+        return [each for each in others if id(each) not in self.parameter_ids]
 
     def sample(self, number: int) -> Iterator[tuple[Slot, torch.Tensor]]:
         """Yields the tensors that the call with this number compares."""
@@ -152,6 +165,17 @@ class Inventory:
             layers = [x for x in self.norm_layers if x not in excluded and _has_statistics(x())]
             self._averaged = key, NormLayers([x for x in layers if x not in in_step], layers)
         return self._averaged[1]
+
+
+def _items_of(value: Any) -> Collection[Any]:
+    """Returns the value, or its items, if the first one is a module or a trainable leaf."""
+    items: Collection[Any] = (value,)
+    if type(value) in (list, tuple, dict):
+        items = value.values() if type(value) is dict else value
+    first: Any = next(iter(items), None)
+    kind = type(first)  # isinstance would run the code of a proxy
+    is_leaf = issubclass(kind, torch.Tensor) and first.requires_grad and first.is_leaf
+    return items if is_leaf or issubclass(kind, nn.Module) else ()
 
 
 def _has_statistics(layer: nn.Module | None) -> bool:

@@ -116,7 +116,8 @@ class ModelState:
 
     def trainable_tensors(self) -> list[torch.Tensor]:
         """Returns the leaves to which the function refers, in the same order on all ranks."""
-        return [*self._inventory.parameters(), *self._tensors.values()]
+        inventory = self._inventory
+        return [*inventory.parameters(), *self._tensors.values(), *inventory.unregistered_leaves()]
 
     def ddp_models(self) -> list[nn.Module]:
         """Returns the modules of DDP in the call's models."""

@@ -151,6 +151,44 @@ def test_plain_tensor_that_only_some_ranks_reach(hvd):
     assert_close((first.grad, second.grad), (torch.tensor(10.0), torch.tensor(5.0)))
 
 
+class Unregistered(nn.Module):
+    """Holds equal weights in plain attributes, so ``parameters()`` omits them."""
+
+    def __init__(self, kind):
+        super().__init__()
+        tensors = [torch.ones(2, 2, requires_grad=True) for _ in range(3)]
+        self.kind = kind
+        if kind == "attributes":
+            self.expert0, self.expert1, self.expert2 = tensors
+        elif kind == "list of tensors":
+            self.experts = tensors
+        elif kind == "dict of parameters":
+            self.experts = dict(enumerate(map(nn.Parameter, tensors)))
+        else:
+            layer = nn.Linear(2, 2, bias=False)
+            self.experts = [copy.deepcopy(layer) for _ in range(3)]
+
+    def weight_of(self, index):
+        if self.kind == "attributes":
+            return getattr(self, f"expert{index}")
+        return getattr(self.experts[index], "weight", self.experts[index])
+
+    def forward(self, inputs):
+        return torch.stack([self.weight_of(int(row[0])) @ row for row in inputs])
+
+
+@pytest.mark.parametrize(
+    "kind", ["attributes", "list of tensors", "dict of parameters", "list of modules"]
+)
+def test_unregistered_leaves_of_a_module_that_only_some_ranks_reach(hvd, kind):
+    def script(model, divide):
+        divide(model)(inputs).square().sum().backward()
+        return [model[0].weight_of(index).grad for index in range(3)]
+
+    inputs = torch.tensor([[0.0, 1], [0, 2], [0, 3], [1, 4], [1, 5], [1, 6]])
+    assert_like_one_process(hvd, nn.Sequential(Unregistered(kind)), script)
+
+
 @pytest.mark.parametrize("remedy", ["argument", "wrap_optimizer", "frozen"])
 def test_leaves_that_cannot_be_matched_and_the_remedies(hvd, remedy):
     class Registry:
