@@ -1,7 +1,7 @@
 """Finds the cause of a difference between two runs. A cause needs evidence in their records.
 
 This file has the causes in the script's setup. Those in its steps are in ``call_causes`` for
-``data_parallel``, and otherwise in ``division_causes``.
+``data_parallel``, and otherwise in ``loader_causes``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from hora.cli.verify import call_causes, distances
 from hora.cli.verify.difference import Cause, Difference, listed
 from hora.cli.verify.distances import norm
-from hora.cli.verify.division_causes import SEED, division_causes
+from hora.cli.verify.loader_causes import SEED, loader_causes
 from hora.cli.verify.records import Dependence, Run, Step
 
 _DIVIDE_MODEL = ", and divide the model's call:\n  model = hvd.data_parallel(model)"
@@ -71,7 +71,7 @@ def find_causes(difference: Difference, run_on_one_rank: Callable[[], Run]) -> l
         return [cause] if (cause := call_causes.loss_cause(difference, on_one_rank)) else []
     if cause := _not_finite(difference):
         return [cause]
-    return division_causes(difference)
+    return loader_causes(difference)
 
 
 def replica_cause(run: Run, last_index: int) -> Cause | None:

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from hora.cli.verify import call_causes, causes, distances
 from hora.cli.verify.difference import Cause, Difference, listed
 from hora.cli.verify.distances import gradient_distance, is_evidence, shapes_of, steps_differ
-from hora.cli.verify.division_causes import other_noise
+from hora.cli.verify.loader_causes import other_noise
 from hora.cli.verify.records import CallDifference, Reason, Run
 
 _NO_CAUSE = (

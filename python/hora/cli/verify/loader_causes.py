@@ -26,7 +26,7 @@ _FACTOR_TOLERANCE = 0.15
 _LOSS_TOLERANCE = 1e-6  # rounding in float32
 
 
-def division_causes(difference: Difference) -> list[Cause]:
+def loader_causes(difference: Difference) -> list[Cause]:
     """Returns each cause for which the records have evidence."""
     batch, inputs, outputs = (compare_parts(difference, stage) for stage in Stage)
     padding, collation = _padding(batch), _collation(batch)
