@@ -55,13 +55,14 @@ def any_of_rows(
 
 
 def field_rows(field: DividedField, sizes: list[int], order: list[int] | None) -> torch.Tensor:
-    """Returns a copy of this rank's rows in a division. Collective, unless each rank has them.
+    """Returns this rank's rows in a division. Collective, unless each rank has them.
 
-    Each row is sent only to the ranks that compute with it.
+    Each row is sent only to the ranks that compute with it. If no row is sent, the result shares
+    its memory with the field, so a change in place reaches the script, as in one process.
     """
     loaded = _loaded_sizes(field)
     if order is None and sizes == loaded:
-        return field.own_rows.clone()
+        return field.own_rows.detach()
     rank, ranks, counts = runtime.rank(), runtime.size(), numpy.array(sizes)
     rows = numpy.arange(len(field)) if order is None else numpy.array(order)
     # A rank without rows repeats the first one.

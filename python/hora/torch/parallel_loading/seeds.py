@@ -55,9 +55,11 @@ class BatchSeeds:
         for function, base in self._seeds:
             function((base + offset) & _SEED_MASK)
 
-    def snapshot(self) -> list[Any]:
-        """Returns a value that changes with every draw."""
-        return [_comparable(get_state()) for get_state, _ in self._accessors]
+    def probe(self) -> list[Any]:
+        """Returns a value that depends on the state of each generator, and may advance them."""
+        # A draw from these two generators takes a fraction of the time of reading their states.
+        draws = random.random(), numpy.random.random_sample()
+        return [*draws, *(_comparable(get()) for get, _ in self._accessors[len(draws) :])]
 
     @contextmanager
     def preserving_states(self) -> Iterator[None]:

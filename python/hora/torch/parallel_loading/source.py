@@ -87,8 +87,9 @@ class PartSource(Dataset[Any]):
         seeds = BatchSeeds(task.seed, self._generators)
         with seeds.preserving_states():
             seeds.seed(task.first)
-            before = seeds.snapshot()
-            return self._load_several(task.keys), seeds.snapshot() != before
+            unused = seeds.probe()
+            seeds.seed(task.first)
+            return self._load_several(task.keys), seeds.probe() != unused
 
     def _load_singly(self, task: Task, indices: range) -> list[Any]:
         seeds, samples = BatchSeeds(task.seed, self._generators), []

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from hora import runtime
 from hora.torch.generators import derive_seed
 from hora.torch.loader.batch_stream import checksum_of
+from hora.torch.parallel_loading.index_batches import array_batches
 from hora.torch.parallel_loading.loaded_part import Task
 
 _STATE_KEY = "parallel_loader"  # in the state of a StatefulDataLoader
@@ -79,7 +80,8 @@ class _Tasks:
 
     def __init__(self, owner: TaskSampler, seed: int) -> None:
         self._owner = owner
-        self._batches: Any = iter(owner.batch_sampler)
+        self._arrays = array_batches(owner.batch_sampler)
+        self._batches: Any = self._arrays or iter(owner.batch_sampler)
         self._seed = seed
         self._count = 0
 
@@ -87,7 +89,7 @@ class _Tasks:
         return self
 
     def __next__(self) -> Task:
-        batch = next(self._batches)
+        batch: Any = next(self._batches)
         self._count += 1
         if not isinstance(batch, (list, torch.Tensor, numpy.ndarray)):
             batch = list(batch)
@@ -95,10 +97,13 @@ class _Tasks:
         size, remainder = divmod(len(batch), ranks)  # as in equal_sizes
         first = rank * size + min(rank, remainder)
         keys = batch[first : first + size + (rank < remainder)]
-        # The sampler may refill the batch, and pickle would store the whole order.
-        keys = keys.clone() if isinstance(keys, torch.Tensor) else keys.copy()
+        if self._arrays is not None:
+            keys, digest = keys.tolist(), zlib.crc32(batch)
+        else:  # the sampler may refill the batch, and pickle would store the whole order
+            keys = keys.clone() if isinstance(keys, torch.Tensor) else keys.copy()
+            digest = _digest(batch)
         seed = derive_seed(self._seed, self._count)
-        return Task(keys, first, len(batch), _digest(batch), seed, self._seed, rank, ranks)
+        return Task(keys, first, len(batch), digest, seed, self._seed, rank, ranks)
 
     def state_dict(self) -> dict[str, Any]:
         own = {_STATE_KEY: [self._seed, self._count]}

@@ -26,6 +26,8 @@ _METADATA = _names(
 _OF_MEMORY = _names("is_pinned is_shared record_stream")
 # These functions read only the dtype and the device of a further tensor.
 _LIKE_ANOTHER = _names("to type_as")
+# These methods read only the dtype and the device of the field, and return an ordinary tensor.
+_FACTORIES = _names("new new_tensor new_empty new_empty_strided new_zeros new_ones new_full")
 _CONVERSIONS = _LIKE_ANOTHER | _names(
     """type cpu cuda pin_memory contiguous clone detach data alias float double half bfloat16 long
     int short char byte bool as_tensor"""
@@ -95,6 +97,8 @@ class DividedField(torch.Tensor):
             return function(*(rows if each is field else each for each in args), **kwargs)
 
         if kind in _LIKE_ANOTHER and not is_first:
+            return apply(field.own_rows)
+        if kind in _FACTORIES and is_first and sum(isinstance(x, cls) for x in tensors) == 1:
             return apply(field.own_rows)
         is_argument = any(each is field for each in args)
         if is_argument and (len(tensors) == 1 or kind in _LIKE_ANOTHER):

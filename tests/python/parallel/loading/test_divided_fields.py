@@ -45,6 +45,7 @@ UNSUPPORTED = {
     "two fields": lambda x: x + x,
     "tensor": lambda x: IMAGES * x,
     "cat": lambda x: torch.cat([x]),
+    "new_tensor of a field": lambda x: x.new_tensor(x),
     "rows merged": lambda x: x.view(-1, 4),
     "rows moved": lambda x: x.transpose(0, 1),
     "other dtype": lambda x: x.view(torch.int32),
@@ -80,6 +81,29 @@ def test_operation_on_own_rows_equals_one_process(hvd, field, name):
 def test_other_operation_raises_with_the_remedy(hvd, field, name):
     with pytest.raises(hvd.UsageError, match=r"all rows of the field 0.*Move the operation into a"):
         UNSUPPORTED[name](field)
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda x: x.new([1, 2]),
+        lambda x: x.new_tensor([1, 2]),
+        lambda x: x.new_zeros(x.shape),
+        lambda x: x.new_ones(len(x), dtype=torch.int32),
+        lambda x: x.new_full((2,), 3),
+        lambda x: x.new_empty(7).fill_(1),
+    ],
+)
+def test_new_tensor_is_an_ordinary_tensor(field, create):
+    found = create(field.double())
+    assert type(found) is torch.Tensor
+    torch.testing.assert_close(found, create(IMAGES.double()), rtol=0, atol=0)
+
+
+def test_call_changes_a_field_in_place_as_one_process_does(hvd, field):
+    assert torch.equal(hvd.data_parallel(lambda x: x.mul_(2))(field), IMAGES * 2)
+    assert torch.equal(hvd.data_parallel(torch.clone)(field), IMAGES * 2)
+    assert torch.equal(hvd.data_parallel(lambda x: x.squeeze_(1))(field), IMAGES[:, 0] * 2)
 
 
 def test_collective_rejects_a_field(hvd, field):

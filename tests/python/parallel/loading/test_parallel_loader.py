@@ -419,3 +419,26 @@ def test_loader_that_only_rank_0_reads_raises_and_its_original_works(hvd):
     if hvd.rank() == 0:
         assert values(original) == [[0, 1, 2, 3]]
     assert values(training) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
+
+@pytest.mark.parametrize("length", [3, 8, 10])
+@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize("order", ["sequential", "shuffled", "own generator"])
+def test_default_samplers_draw_the_original_numbers_at_each_batch(hvd, order, drop_last, length):
+    def trace(wrap):
+        torch.manual_seed(0)
+        generator = torch.Generator().manual_seed(1) if order == "own generator" else None
+        options = {"drop_last": drop_last, "generator": generator}
+        loader = wrap(DataLoader(range(length), 4, order != "sequential", **options))
+        return [
+            (batch.tolist(), torch.rand(1).item(), torch.rand(1, generator=generator).item())
+            for _ in range(3)
+            for batch in loader
+        ], torch.rand(1, generator=generator).item()
+
+    assert trace(hvd.parallel_loader) == trace(lambda loader: loader)
+
+
+def test_replaced_iter_of_a_default_sampler_is_called(hvd, monkeypatch):
+    monkeypatch.setattr(torch.utils.data.RandomSampler, "__iter__", lambda _: iter([3, 2, 1, 0]))
+    assert values(hvd.parallel_loader(DataLoader(range(4), 2, shuffle=True))) == [[3, 2], [1, 0]]
