@@ -7,7 +7,7 @@ in a call, gets the whole batch on each rank, unless a loader has divided it.
 from __future__ import annotations
 
 import weakref
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import nn
@@ -21,7 +21,7 @@ from hora.torch_patches.dynamo import never_compile
 
 @dataclass
 class _History:
-    """The earlier forward passes of one layer. Copies and pickles of the layer have none."""
+    """The earlier forward passes of one layer. A pickle of the layer has none."""
 
     whole_at: int  # the time of its creation, or of its latest training in a call
     # The group in which it has trained in a call. A new rank knows nothing of earlier groups.
@@ -38,6 +38,13 @@ def register_layer(layer: nn.Module, original: nn.Module | None = None) -> None:
     _histories[layer] = _History(sharded_batches.now())
     if original in divided_layers:
         divided_layers.add(layer)
+
+
+def register_copy(layer: nn.Module, original: nn.Module) -> None:
+    """Gives a deep copy, such as a teacher, the history of its original."""
+    register_layer(layer, original)
+    if original in _histories:
+        _histories[layer] = replace(_histories[original])
 
 
 @never_compile

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import copyreg
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
@@ -19,7 +20,7 @@ from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
-from hora.torch.batch_norm_scope import gets_part, register_layer
+from hora.torch.batch_norm_scope import gets_part, register_copy, register_layer
 from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
@@ -75,6 +76,13 @@ class SyncBatchNorm(_BatchNorm):
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)  # type: ignore[no-untyped-call]
         register_layer(self)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> SyncBatchNorm:
+        result = memo[id(self)] = type(self).__new__(type(self))
+        state = torch.nn.Module.__getstate__(self)  # type: ignore[no-untyped-call]
+        result.__setstate__(copy.deepcopy(state, memo))
+        register_copy(result, self)
+        return result
 
     def _synchronizes(self) -> bool:
         return self.training and rank_in_set(self.process_set)[1] > 1 and gets_part(self)

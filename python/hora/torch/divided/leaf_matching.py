@@ -1,12 +1,15 @@
 """Decides which leaves of a backward pass are the same tensor on all ranks.
 
 A parameter is identified by its position among those that the function can read. Any other leaf is
-identified by its shape and its values. A plain tensor that is not equal on all ranks belongs to a
-part, as do the positions for which a function computes forces.
+identified by its shape and its values, unless the process has an unused copy of that parameter. A
+plain tensor that is not equal on all ranks belongs to a part, as do the positions for which a
+function computes forces.
 """
 
 from __future__ import annotations
 
+import functools
+import gc
 import zlib
 from collections.abc import Iterator, Sequence
 from itertools import groupby
@@ -16,13 +19,16 @@ import torch
 from torch import distributed, nn
 from torch.nn.parameter import is_lazy
 
+from hora import runtime
 from hora._internal.message_text import ranks_text
 from hora.errors import MismatchError
 from hora.torch.divided.fingerprints import fingerprints_of
 from hora.torch.objects import allgather_object
 from hora.torch.operations.checksums import checksum
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 _NAME = "data_parallel.leaves"
+_RANK_OFFSET = 1e9  # exceeds every fingerprint of floating-point numbers
 
 
 class Match(NamedTuple):
@@ -67,7 +73,12 @@ def match_leaves(readable: Sequence[torch.Tensor], reached: Sequence[torch.Tenso
     others = list(unlisted.values())
     states = tuple(tuple(_state_of(x, id(x) in reached_ids)) for x in (*listed, *others))
     layout = zlib.crc32(repr(list(map(_describe, listed))).encode())
-    described = tuple((isinstance(x, nn.Parameter), _describe(x), _fingerprint(x)) for x in others)
+    unnamed = tuple(id(each) for each in others if isinstance(each, nn.Parameter))
+    twins = _with_unused_twins(unnamed, frozenset(map(id, listed))) if unnamed else frozenset()
+    described = tuple(
+        (isinstance(x, nn.Parameter), _describe(x), _fingerprint(x) + _offset(id(x) in twins))
+        for x in others
+    )
     own = layout, described, _runs_of(states)
     gathered = allgather_object(own, _NAME)
     distinct = list(dict.fromkeys(gathered))  # usually one item, however many ranks there are
@@ -111,6 +122,35 @@ def _describe(leaf: torch.Tensor) -> str:
 
 def _fingerprint(leaf: torch.Tensor) -> float:
     return float(sum(fingerprints_of(leaf.detach())))
+
+
+@functools.lru_cache(maxsize=64)  # the search is slow
+def _with_unused_twins(unnamed: tuple[int, ...], listed: frozenset[int]) -> frozenset[int]:
+    """Returns the IDs among ``unnamed`` whose values another rank may take for those of a copy.
+
+    Constant tensors do not count, because most models have several equal ones.
+    """
+    found = {id(x): x for x in gc.get_objects() if type(x) is nn.Parameter and x.requires_grad}
+    identified = {*unnamed, *listed, *GradientReducer.hooked_parameters()}
+    unused = {_key_of(each) for key, each in found.items() if key not in identified}
+    candidates = (found[key] for key in unnamed if key in found) if unused else ()
+    return frozenset(id(x) for x in candidates if _key_of(x) in unused and _varies(x))
+
+
+def _key_of(parameter: torch.Tensor) -> tuple[str, int]:
+    is_dense = parameter.layout is torch.strided and not parameter.is_meta
+    has_values = is_dense and parameter.untyped_storage().nbytes() > 0
+    return _describe(parameter), checksum(parameter) if has_values else -1
+
+
+def _varies(parameter: torch.Tensor) -> bool:
+    values = parameter.detach().to_dense().flatten()
+    return bool(values.ne(values[0]).any())
+
+
+def _offset(is_ambiguous: bool) -> float:
+    """Returns a term that keeps the fingerprint of an ambiguous parameter from matching."""
+    return _RANK_OFFSET * runtime.rank() if is_ambiguous else 0.0
 
 
 def _equal_items(lists: list[list[_Other]]) -> Iterator[list[int]]:

@@ -95,6 +95,14 @@ def test_one_rank_calls_the_undivided_module_alone(hvd, origin):
     torch.testing.assert_close(model(inputs), original(inputs))
 
 
+def test_deep_copy_of_the_undivided_module_is_plain_like_its_original(hvd):
+    original, inputs = network(), rows(5)
+    model = hvd.data_parallel(hvd.convert_sync_batchnorm(copy.deepcopy(original)))
+    teacher = copy.deepcopy(model.module)
+    torch.testing.assert_close(teacher(inputs), original(inputs))
+    torch.testing.assert_close(teacher.state_dict(), original.state_dict())
+
+
 def test_pickle_of_the_undivided_module_synchronizes(hvd):
     original, inputs = network(), rows(3 * hvd.size())
     model = hvd.data_parallel(hvd.convert_sync_batchnorm(copy.deepcopy(original)))

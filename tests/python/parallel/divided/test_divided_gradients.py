@@ -210,13 +210,23 @@ def test_leaves_that_cannot_be_matched_and_the_remedies(hvd, remedy):
     assert_close(gradients(Registry.experts), gradients(single))
 
 
-def test_parameters_that_the_search_misses_and_all_ranks_reach(hvd):
-    def script(model, divide):
-        holder = type("Holder", (), {"model": model})
-        divide(lambda x: holder.model(x))(inputs).square().sum().backward()  # noqa: PLW0108
+def test_equal_parameters_that_the_search_misses_are_not_taken_for_one(hvd):
+    expert = nn.Linear(2, 2)
 
-    inputs = torch.randn(7, 3)
-    assert_like_one_process(hvd, network(), script)
+    class Registry:
+        experts = nn.ModuleList(copy.deepcopy(expert) for _ in range(hvd.size()))
+
+    inputs = torch.tensor([[float(rank), 1] for rank in range(hvd.size())])
+    with pytest.raises(hvd.MismatchError, match=r"cannot find.*as an argument"):
+        hvd.data_parallel(lambda x: routed(Registry.experts, x))(inputs).sum().backward()
+
+
+def test_parameters_that_the_search_misses_and_all_ranks_reach(hvd):
+    holder, inputs = type("Holder", (), {"model": network()}), torch.randn(7, 3)
+    parameters = list(holder.model.parameters())
+    expected = torch.autograd.grad(holder.model(inputs).square().sum(), parameters)
+    hvd.data_parallel(lambda x: holder.model(x).square())(inputs).sum().backward()
+    assert_close(gradients(holder.model), expected)
 
 
 @pytest.mark.parametrize("place", ["inside", "around", "around, captured"])
