@@ -103,7 +103,7 @@ class DividedField(torch.Tensor):
         is_argument = any(each is field for each in args)
         if is_argument and (len(tensors) == 1 or kind in _LIKE_ANOTHER):
             others = [each for each in (*args, *kwargs.values()) if each is not field]
-            result = field._apply(name, kind, apply, others)
+            result = field._run_on_rows(name, kind, apply, others)
             if result is not NotImplemented:
                 return result
         raise UsageError(
@@ -115,7 +115,9 @@ class DividedField(torch.Tensor):
     # C++ callers, such as torch.autograd.Variable, bypass __torch_function__.
     __torch_dispatch__ = __torch_function__  # type: ignore[assignment]
 
-    def _apply(self, name: str, kind: str, apply: Callable[..., Any], others: list[Any]) -> Any:
+    def _run_on_rows(
+        self, name: str, kind: str, apply: Callable[..., Any], others: list[Any]
+    ) -> Any:
         """Returns the result of an operation, or NotImplemented if it needs other rows."""
         rows, history = self.own_rows, self.history
         result: Any = NotImplemented
