@@ -8,7 +8,7 @@ PyTorch versions: all.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum, auto
 from typing import Any, NamedTuple
 
@@ -29,6 +29,7 @@ class EngineCall(NamedTuple):
     inputs: Sequence[Any]
     allow_unreachable: bool
     accumulate_grad: bool  # False for torch.autograd.grad
+    options: Mapping[str, Any]  # the further keywords of later releases
 
 
 Engine = Callable[[EngineCall], Any]
@@ -63,12 +64,16 @@ class _Layers:
 
     @never_compile
     def _run(self, *args: Any, **kwargs: Any) -> Any:
-        return self._outermost(EngineCall(*args, **kwargs))
+        named = (kwargs.pop(name) for name in EngineCall._fields[len(args) : -1])
+        return self._outermost(EngineCall._make((*args, *named, kwargs)))
 
     def _run_engine(self, call: EngineCall) -> Any:
-        *positional, allow_unreachable, accumulate_grad = call
+        *positional, allow_unreachable, accumulate_grad, options = call
         return self._original(
-            *positional, allow_unreachable=allow_unreachable, accumulate_grad=accumulate_grad
+            *positional,
+            allow_unreachable=allow_unreachable,
+            accumulate_grad=accumulate_grad,
+            **options,
         )
 
 
