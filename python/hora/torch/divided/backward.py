@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from operator import attrgetter
 from typing import Any, cast
@@ -142,7 +142,7 @@ def _run_engine(engine: Engine, arguments: EngineCall) -> Any:
 def _find_calls(current: _Pass, arguments: EngineCall) -> None:
     """Finds the calls that the pass enters, and prepares the pass for them."""
     nodes = _check_entrances(current.roots, current.spans)
-    owners = {each.crossing.owner for each in nodes if hasattr(each, "crossing")}
+    owners = _owners_of(nodes)
     # A checkpoint may hide the calls until it recomputes them.
     first = owners or (_latest_call if any(map(is_checkpoint, nodes)) else ())
     if first and current.outer is None and current.is_shared:
@@ -153,12 +153,16 @@ def _find_calls(current: _Pass, arguments: EngineCall) -> None:
     needs_all = arguments.inputs or arguments.create_graph
     has_earlier = len(_live_calls) > len(owners)
     if owners and (needs_all or (has_earlier and any(each.results for each in _live_calls))):
-        owners |= {x.crossing.owner for x in graph_nodes(current.roots) if hasattr(x, "crossing")}
+        owners |= _owners_of(graph_nodes(current.roots))
     current.owners = owners
     if owners and arguments.create_graph:
         current.derivatives = Owner(_NAME)
         current.derivatives.captured = _merged(current.calls)
         _live_calls.add(current.derivatives)
+
+
+def _owners_of(nodes: Iterable[Any]) -> set[Owner]:
+    return {each.crossing.owner for each in nodes if hasattr(each, "crossing")}
 
 
 def _merged(calls: Sequence[Captured]) -> Captured:
@@ -187,12 +191,12 @@ def _run_pass(engine: Engine, arguments: EngineCall, current: _Pass) -> Any:
         if is_shared and current.enclosing is None:
             leaf_gradients.end_nested_pass(current.calls, current)
     elif is_shared and (current.owners or leaf_gradients.deferred.is_due):
-        leaves = [leaf for each in current.calls for leaf in each.leaves]
-        _average_leaves(leaves, arguments.inputs, current)
+        _average_leaves(arguments.inputs, current)
     return result
 
 
-def _average_leaves(leaves: list[torch.Tensor], inputs: Sequence[Any], current: _Pass) -> None:
+def _average_leaves(inputs: Sequence[Any], current: _Pass) -> None:
+    leaves = [leaf for each in current.calls for leaf in each.leaves]
     leaves += (leaf for each in current.hidden if (leaf := each()) is not None)
     if inputs:
         requested = {id(getattr(getattr(x, "node", None), "variable", x)) for x in inputs}
@@ -238,7 +242,8 @@ def _after_error(error: Exception, current: _Pass) -> Exception:
         leaves = [*_leaves_of(current.roots), *(each() for each in current.hidden)]
         _discard_gradients(leaves, current.calls)
     elif current.accumulates:
-        _average_leaves(_leaves_of(current.roots), (), current)
+        current.owners |= _owners_of(graph_nodes(current.roots))  # a rank may have got further
+        _average_leaves((), current)
     return failure.error
 
 
