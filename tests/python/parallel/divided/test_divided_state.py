@@ -357,6 +357,8 @@ def normalized():
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("kind", ["module", "closure", "scripted", "InstanceNorm"])
 def test_call_averages_the_statistics_that_no_optimizer_averages(hvd, kind):
+    if kind == "scripted" and not hasattr(torch.jit, "script"):
+        pytest.skip("PyTorch has removed torch.jit.script")
     model = normalized()
     if kind == "InstanceNorm":
         model[0] = nn.InstanceNorm1d(3, track_running_stats=True)
