@@ -460,6 +460,13 @@ def sum_in_place(tensors: Sequence[Any], scale: float) -> bool:
 def checksum(tensors: Sequence[Any]) -> int:
     """Returns the sum of the CRC-32C checksums of the dense CPU tensors."""
 
+def project(tensor: Any, start: int, step: int, weights: Any) -> tuple[float, float] | None:
+    """Returns two dot products of ``tensor.view(-1)[start::step]``: with itself and the weights.
+
+    Returns None unless the tensor is a dense CPU tensor of float32 or float64, and the selection
+    has at least one element and no more than ``weights``, a vector of float64.
+    """
+
 def send(tensor: Any, to: int, tag: int, process_set: int = 0) -> Handle:
     """Starts sending a tensor to the group rank ``to``.
 

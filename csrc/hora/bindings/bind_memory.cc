@@ -1,7 +1,8 @@
-// Bindings for non-temporal copies, sums and checksums of CPU tensors, and for a memory fence.
+// Bindings for copies, sums, checksums and projections of CPU tensors, and for a memory fence.
 #include <atomic>
 #include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "hora/bindings/bind.h"
@@ -56,6 +57,39 @@ std::uint32_t ChecksumOf(const py::iterable& tensors) {
   return sum;
 }
 
+// The sum of the squares of some elements, and their dot product with the weights.
+using Projection = std::pair<double, double>;
+
+template <typename T>
+Projection ProjectElements(const T* elements, std::size_t step, std::span<const double> weights) {
+  double squares = 0, product = 0;
+  for (std::size_t i = 0; i < weights.size(); ++i) {
+    const auto element = static_cast<double>(elements[i * step]);
+    squares += element * element;
+    product += element * weights[i];
+  }
+  return {squares, product};
+}
+
+std::optional<Projection> Project(py::handle tensor, std::size_t start, std::size_t step,
+                                  py::handle weights) {
+  TensorView view;
+  if (!ReadTensor(tensor, view) || view.device.type != DeviceType::kCpu) return std::nullopt;
+  const auto size = static_cast<std::size_t>(view.shape.num_elements());
+  if (start >= size || step == 0) return std::nullopt;
+  const std::size_t count = (size - start - 1) / step + 1;
+  const auto bytes = HostBytesOf(weights, DType::kFloat64);
+  if (count > bytes.size() / sizeof(double)) return std::nullopt;
+  const std::span used(reinterpret_cast<const double*>(bytes.data()), count);
+  if (view.dtype == DType::kFloat32) {
+    return ProjectElements(reinterpret_cast<const float*>(view.data) + start, step, used);
+  }
+  if (view.dtype == DType::kFloat64) {
+    return ProjectElements(reinterpret_cast<const double*>(view.data) + start, step, used);
+  }
+  return std::nullopt;
+}
+
 }  // namespace
 
 void BindMemory(py::module_& module) {
@@ -63,6 +97,8 @@ void BindMemory(py::module_& module) {
   module.def("memory_fence", [] { std::atomic_thread_fence(std::memory_order_seq_cst); });
   module.def("sum_in_place", &SumInPlace, py::arg("tensors"), py::arg("scale"));
   module.def("checksum", &ChecksumOf, py::arg("tensors"));
+  module.def("project", &Project, py::arg("tensor"), py::arg("start"), py::arg("step"),
+             py::arg("weights"));
 }
 
 }  // namespace hora::bindings

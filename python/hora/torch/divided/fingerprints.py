@@ -6,6 +6,7 @@ the rounding of different processors. They depend on the order of the elements.
 
 from __future__ import annotations
 
+import functools
 import math
 import re
 import zlib
@@ -25,7 +26,7 @@ Fingerprint = float | torch.Tensor  # a tensor only on a GPU, where reading it w
 TOLERANCE = 1e-4  # relative to a tensor's norm
 _TOLERANCE_OF_16_BITS = 1e-2
 _BLOCK = 1024  # a large tensor is first reduced to one number for each block of this size
-_MIN_BLOCKS = 8  # NumPy would start threads for the product of longer vectors
+_LONGEST = 8 * _BLOCK - 1  # NumPy would start threads for the product of longer vectors
 _LARGEST = 1e15  # its square and sums of it fit in float32
 _SMALLEST_NORM = 1e-12
 _MAX_DEPTH = 8
@@ -135,14 +136,16 @@ def _of_tensor(tensor: torch.Tensor) -> Fingerprint:
     if not tensor.numel():
         return 0.0
     if tensor.is_cpu and tensor.is_floating_point() and tensor.numel() <= _CHUNK:  # the usual case
-        short = _shortened(tensor.reshape(-1)).numpy(force=True)
-        if not math.isnan(result := _of_vector(short, tolerance_of(tensor))):
+        is_short = tensor.numel() <= _LONGEST and tensor.dtype is torch.float32
+        short = tensor.contiguous() if is_short else _shortened(tensor.reshape(-1))
+        if (result := _of_vector(short, tolerance_of(tensor))) is not None:
             return result
     return _of_chunks(tensor)
 
 
 def _of_chunks(tensor: torch.Tensor) -> Fingerprint:
-    chunks = _chunks(tensor, _GPU_CHUNK if tensor.is_cuda else _CHUNK)
+    limit = _GPU_CHUNK if tensor.is_cuda else _CHUNK
+    chunks = _chunks(tensor, limit // 4 if tensor.is_complex() else limit)  # it takes more copies
     if tensor.is_quantized:
         chunks = (each.dequantize() for each in chunks)
     if tensor.is_cuda:
@@ -189,32 +192,45 @@ def _of_checksums(checksums: Sequence[int]) -> float:
 
 
 def _on_host(chunks: Iterable[torch.Tensor], tolerance: float) -> float:
-    """Returns the same as ``of_rows``. NumPy's operators have a fraction of the overhead."""
+    """Returns the same as ``of_rows``, with a fraction of the overhead."""
     shorts = bytearray()  # a list of small tensors would fragment the memory of the large ones
     for flat in map(_flat, chunks):
-        array = _shortened(flat.resolve_neg()).numpy()
+        # numpy() forbids a later resize, so it must not get the script's own memory.
+        array = _shortened(flat.resolve_neg()).clone().numpy()
         if not math.isfinite(numpy.vdot(array, array)):
             array = _shortened(finite(flat.float())).numpy()
         shorts += array.tobytes()
-    if len(shorts) > array.nbytes:
-        array = _shortened(torch.frombuffer(shorts, dtype=torch.float64)).numpy()
-    return _of_vector(array, tolerance)
+    return _of_vector(_shortened(torch.frombuffer(shorts, dtype=torch.float64)), tolerance) or 0.0
 
 
-def _of_vector(array: NDArray[numpy.float64], tolerance: float) -> float:
-    """Returns NaN if the vector is not finite."""
-    if not math.isfinite(squares := numpy.vdot(array, array)):
-        return math.nan
-    norm = math.sqrt(squares) + _SMALLEST_NORM
-    projection = float(array.dot(_weights(len(array))))
-    return (projection / norm + math.log(norm)) / tolerance
+def _of_vector(
+    tensor: torch.Tensor, tolerance: float, start: int = 0, step: int = 1
+) -> float | None:
+    """Returns None unless the selected elements are few and finite, and need no conversion."""
+    products = _core.project(tensor, start, step, _host_weights())
+    if products is None or not math.isfinite(products[0]):
+        return None
+    norm = math.sqrt(products[0]) + _SMALLEST_NORM
+    return (products[1] / norm + math.log(norm)) / tolerance
 
 
-def of_elements(elements: NDArray[numpy.float64], tolerance: float) -> float:
-    """Returns the fingerprint of a short vector, in a few microseconds."""
-    if math.isnan(result := _of_vector(elements, tolerance)):
-        return _of_vector(finite(torch.from_numpy(elements)).numpy(), tolerance)
-    return result
+def of_selection(tensor: torch.Tensor, selection: slice) -> float:
+    """Returns the fingerprint of ``select_elements`` for a few elements of a CPU tensor."""
+    tolerance = tolerance_of(tensor)
+    if (result := _of_vector(tensor, tolerance, selection.start, selection.step)) is not None:
+        return result
+    return _on_host([select_elements(tensor, selection).double()], tolerance)
+
+
+def select_elements(tensor: torch.Tensor, selection: slice) -> torch.Tensor:
+    """Returns a slice of the flattened tensor as real numbers, without a copy of the others."""
+    values = tensor.detach()
+    if tensor.is_contiguous():
+        elements = values.view(-1)[selection]
+    else:
+        indices = torch.arange(*selection.indices(tensor.numel()), device=tensor.device)
+        elements = values.take(indices)
+    return elements.abs() if elements.is_complex() else elements
 
 
 def of_rows(rows: torch.Tensor, tolerance: float) -> torch.Tensor:
@@ -238,9 +254,9 @@ def tolerance_of(tensor: torch.Tensor) -> float:
 
 def _shortened(flat: torch.Tensor) -> torch.Tensor:
     """Returns a short float64 vector with a similar norm, after one pass over the elements."""
-    blocks = flat.numel() // _BLOCK
-    if blocks < _MIN_BLOCKS:
+    if flat.numel() <= _LONGEST:
         return flat.double()
+    blocks = flat.numel() // _BLOCK
     flat = flat if flat.element_size() >= 4 else flat.float()
     end = blocks * _BLOCK
     sums = flat[:end].view(blocks, _BLOCK).mv(_weights_for(flat, 2 * _BLOCK)[_BLOCK:])
@@ -250,10 +266,15 @@ def _shortened(flat: torch.Tensor) -> torch.Tensor:
 def _weights(count: int) -> NDArray[numpy.float64]:
     """Returns the first numbers of a fixed random sequence, with magnitudes from 0.5 to 1.5."""
     if len(_arrays[0]) < count:
-        length = max(2 * count, _MIN_BLOCKS * _BLOCK)
+        length = max(2 * count, _LONGEST)
         uniform = numpy.random.Generator(numpy.random.PCG64(0)).uniform(-1, 1, length)
         _arrays[0] = uniform + numpy.copysign(0.5, uniform)
     return _arrays[0][:count]
+
+
+@functools.cache
+def _host_weights() -> torch.Tensor:
+    return torch.from_numpy(_weights(_LONGEST))
 
 
 def _weights_for(tensor: torch.Tensor, count: int) -> torch.Tensor:

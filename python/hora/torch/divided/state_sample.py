@@ -9,7 +9,6 @@ identifiers and the fingerprints themselves if their summaries differ.
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import math
 import zlib
@@ -35,7 +34,6 @@ from hora.torch.optimizer.replica_check import DIVIDED_CALL_REMEDY
 from hora.torch.parts.rows import GatheredRows
 
 _ELEMENTS = 1024  # each call compares this many elements of a tensor, and the next call other ones
-_NUMPY_TYPES = {torch.float32: numpy.float32, torch.float64: numpy.float64}
 
 # The remainder of an identifier modulo 4 says what a difference means.
 STRICT = 0  # an error
@@ -67,13 +65,13 @@ class StateSample:
         identifier = _identifier_of(key) + rule
         if not _is_readable(tensor):
             return identifier
-        tolerance = fingerprints.tolerance_of(tensor)
+        selection = every_nth(tensor.numel(), _ELEMENTS, self.number)
         if tensor.is_cuda:
-            self._on_gpu[identifier] = _elements_of(tensor, self.number).float(), tolerance
+            elements = fingerprints.select_elements(tensor, selection).float()
+            self._on_gpu[identifier] = elements, fingerprints.tolerance_of(tensor)
             self._values[identifier] = math.nan
         else:
-            elements = _elements_on_host(tensor, self.number)
-            self._values[identifier] = fingerprints.of_elements(elements, tolerance)
+            self._values[identifier] = fingerprints.of_selection(tensor, selection)
         self._descriptions[identifier] = describe
         return identifier
 
@@ -175,33 +173,6 @@ def _is_readable(tensor: torch.Tensor) -> bool:
         return False
     is_dense = (tensor.is_cpu or tensor.is_cuda) and not (tensor.is_quantized or tensor.is_nested)
     return is_dense and tensor.numel() > 0 and tensor.untyped_storage().nbytes() > 0
-
-
-def _elements_on_host(tensor: torch.Tensor, number: int) -> Numbers:
-    """Returns a copy of ``_elements_of``. The result of ``numpy()`` would forbid a later resize."""
-    if tensor.dtype not in _NUMPY_TYPES or not tensor.is_contiguous():
-        return _elements_of(tensor, number).to(torch.float64, copy=True).numpy()
-    # PyTorch's operators would take several times as long as this access to the memory.
-    count = tensor.numel()
-    memory = _array_type(tensor.dtype, count).from_address(tensor.data_ptr())
-    elements = numpy.frombuffer(memory, _NUMPY_TYPES[tensor.dtype])
-    return elements[every_nth(count, _ELEMENTS, number)].astype(numpy.float64)
-
-
-@functools.lru_cache(maxsize=256)
-def _array_type(dtype: torch.dtype, count: int) -> Any:
-    return ctypes.c_char * (count * dtype.itemsize)
-
-
-def _elements_of(tensor: torch.Tensor, number: int) -> torch.Tensor:
-    """Returns a vector of evenly spaced elements, without a copy of the whole tensor."""
-    selection, values = every_nth(tensor.numel(), _ELEMENTS, number), tensor.detach()
-    if tensor.is_contiguous():
-        elements = values.view(-1)[selection]
-    else:
-        indices = torch.arange(*selection.indices(tensor.numel()), device=tensor.device)
-        elements = values.take(indices)
-    return elements.abs() if elements.is_complex() else elements
 
 
 def _gpu_fingerprints(items: list[tuple[torch.Tensor, float]], gpu: torch.device) -> torch.Tensor:
