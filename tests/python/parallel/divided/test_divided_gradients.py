@@ -265,7 +265,8 @@ def test_backward_with_inputs_and_with_create_graph(hvd):
     def script(model, divide):
         first = model[0].weight
         divide(model)(inputs).square().sum().backward(inputs=[first], create_graph=True)
-        return torch.autograd.grad(first.grad.square().sum(), model[2].weight)
+        gradient, first.grad = first.grad, None  # the cycle would keep the call alive for ever
+        return torch.autograd.grad(gradient.square().sum(), model[2].weight)
 
     inputs = torch.randn(7, 3)
     assert_like_one_process(hvd, network(), script)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections import Counter
@@ -126,6 +127,7 @@ def warmed_up(loop, blocks, overlap=None):
 
 def python_lines(loop, blocks, overlap=None):
     """Returns how many lines each function of hora runs in a steady step."""
+    gc.collect()  # while a result of a divided call exists, each backward pass checks its graph
     training = warmed_up(loop, blocks, overlap)
     with torch.autograd.set_multithreading_enabled(False), traced() as lines:
         training.run(loop)
