@@ -30,13 +30,14 @@ pytest=(python -m pytest -p no:cacheprovider --durations=0 --durations-min=1
   -o verbosity_test_cases=1) # one line per test, for show_progress
 logs=build/test-logs
 release_filter=${release:+not torch_independent}
-# Selections of the parallel tests: the two halves of all tests; those that depend on the number of
-# ranks; those that depend on the backend; and a brief subset for the plugin backends, which the C++
-# tests cover in detail.
+# Selections of the parallel tests: the two halves of all tests; the basic ones with and without the
+# marker torch_version; those that depend on the number of ranks; those that depend on the backend;
+# and a brief subset for the plugin backends, which the C++ tests cover in detail.
 folder=tests/python/parallel
 # shellcheck disable=SC2034  # used by name
 {
   basic=(--tier basic "$folder") extended=(--tier extended "$folder")
+  basic_marked=(-m torch_version "${basic[@]}") basic_unmarked=(-m "not torch_version" "${basic[@]}")
   size_dependent=(-m "depends_on_size and not once" "$folder")
   backend_dependent=(-m "depends_on_backend and not once" "$folder")
   brief=(-m "depends_on_backend and not once" "$folder"/operations/test_{operations,gather_scatter}.py)
@@ -169,7 +170,7 @@ run_extended() {
 
 run_ci() {
   run_here unit -n "$cores" --tier basic -m torch_version tests/python/{unit,launch}
-  run_over_memory np2 2 basic
+  run_over_memory np2 2 basic_marked
   run_basic_jobs
   run_extended_on_one_host
   run_extended_jobs
@@ -178,6 +179,7 @@ run_ci() {
 run_rest() {
   run_here unit -n "$cores" --tier basic -m "not torch_version and not torch_independent" \
     tests/python/unit
+  run_over_memory np2 2 basic_unmarked
   run_over_other_backends
   run_here ecosystem -n 2 --timeout 330 --dist loadfile --tier full tests/python/ecosystem
 }
