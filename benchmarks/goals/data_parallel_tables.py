@@ -27,8 +27,8 @@ from benchmarks.goals.results import (
     WRAPPED_LOADER,
     Row,
     Tables,
-    best_passes,
     format_value,
+    passes_suffix,
 )
 
 _ONE_HOST = ("encoder", "decoder", "translation", "speech")
@@ -86,7 +86,7 @@ def _lengths(tables: Tables, *names: str) -> str:
     for name in names:
         for case, row in tables.get(name, {}).items():
             cells = {each: _time_cell(row, each) for each in _LENGTH_VARIANTS}
-            cells[REBALANCED] += f", {best_passes(tables, name, case)}"
+            cells[REBALANCED] += passes_suffix(tables, name, case)
             differences = (difference_cell(row, MASKED, other) for other in others)
             lines.append([case, *cells.values(), *differences])
     headings = (f"{MASKED} against {x}" for x in (REBALANCED, UNPADDED.lower()))

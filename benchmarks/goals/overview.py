@@ -21,8 +21,8 @@ from benchmarks.goals.results import (
     UNEQUAL_DDP,
     Row,
     Tables,
-    best_passes,
     load,
+    passes_suffix,
     path_of,
 )
 
@@ -104,7 +104,7 @@ def _peers_of(row: Row) -> list[str]:
 
 
 def _label_of(tables: Tables, case: Case, peer: str) -> str:
-    passes = f", {best_passes(tables, case.table, case.row)}" if peer == REBALANCED else ""
+    passes = passes_suffix(tables, case.table, case.row) if peer == REBALANCED else ""
     return f" ({ALTERNATIVES[peer]}{passes})" if peer in ALTERNATIVES else ""
 
 

@@ -92,10 +92,15 @@ class Row:
 Tables = dict[str, dict[str, Row]]  # by table and case
 
 
-def best_passes(tables: Tables, table: str, case: str) -> str:
-    """Returns the passes that ``REBALANCED`` has in a row, as in "4 passes"."""
-    seconds = tables[f"{table}-passes"][case].values
-    return min(seconds, key=seconds.__getitem__)
+def passes_suffix(tables: Tables, table: str, case: str) -> str:
+    """Returns the passes that ``REBALANCED`` has in a row, as in ", 4 passes".
+
+    The result is empty while a new run has replaced the table of the passes, but not yet the row.
+    """
+    tried = tables[f"{table}-passes"].get(case)
+    if tried is None or tried.run != tables[table][case].run:
+        return ""
+    return f", {min(tried.values, key=tried.values.__getitem__)}"
 
 
 def format_size(nbytes: int) -> str:
