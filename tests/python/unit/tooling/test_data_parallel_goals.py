@@ -158,6 +158,12 @@ def test_status_follows_the_targets(step_seconds, code, seconds, status):
     assert Bench().measure(GOALS[code]).status == status
 
 
+def test_row_has_only_the_passes_of_its_own_run():
+    old, new = (results.Row({"1 pass": 2.0, "2 passes": 1.0}, run=x) for x in ("old", "new"))
+    tables = {"steps": {"a": new, "b": old, "c": old}, "steps-passes": {"a": new, "b": new}}
+    assert [results.passes_suffix(tables, "steps", x) for x in "abc"] == [", 2 passes", "", ""]
+
+
 def test_goal_is_published_without_changing_other_tables(step_seconds, monkeypatch, tmp_path):
     for name in ("comparisons", "algorithms"):
         (tmp_path / f"{name}.json").write_bytes(results.path_of(name).read_bytes())
