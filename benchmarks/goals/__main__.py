@@ -71,7 +71,7 @@ SUITES = {
     "gpu": goals_of(gpu_goals),
 }
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
-# The rows that the manual shows, in the order of its tables. Together they take about 85 minutes.
+# The rows that the manual shows, in the order of its tables. They take two to three hours.
 PUBLISHED = [
     *SUITES["data_parallel"],
     *SUITES["loading"],
