@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
+import weakref
 from collections import Counter
 from contextlib import contextmanager
 from unittest import mock
@@ -13,6 +13,7 @@ import hora
 import hora.torch as hvd
 import torch
 from hora import _core
+from hora.torch.divided import backward
 from torch import nn
 
 _PACKAGE = os.path.dirname(hora.__file__)
@@ -127,9 +128,10 @@ def warmed_up(loop, blocks, overlap=None):
 
 def python_lines(loop, blocks, overlap=None):
     """Returns how many lines each function of hora runs in a steady step."""
-    gc.collect()  # while a result of a divided call exists, each backward pass checks its graph
     training = warmed_up(loop, blocks, overlap)
-    with torch.autograd.set_multithreading_enabled(False), traced() as lines:
+    # While a result of another test's divided call exists, each backward pass checks its graph.
+    no_calls = mock.patch.object(backward, "_live_calls", weakref.WeakSet())
+    with no_calls, torch.autograd.set_multithreading_enabled(False), traced() as lines:
         training.run(loop)
     return lines
 
