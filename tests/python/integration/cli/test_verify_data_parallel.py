@@ -30,8 +30,6 @@ CASES = CORRECT | {name: case for name, (case, _) in (MISTAKES | NOT_COMPARABLE)
 
 
 def prepare(monkeypatch, folder):
-    if torch_releases.release_of(torch.__version__) >= torch_releases.OLDEST:  # as the server needs
-        monkeypatch.setattr(jobs, "_HORARUN", (forked_python(), *launched.HORARUN[1:]))
     monkeypatch.chdir(folder)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
 
@@ -48,7 +46,11 @@ def steps_of(run, name):
 
 @pytest.fixture(scope="module")
 def verdict_of(tmp_path_factory):
-    """A function that returns the status and the text of the verdict on the steps of one case."""
+    """A function that returns the status and the text of the verdict on the steps of one case.
+
+    The jobs do not use the fork server. It freezes the objects of the imported modules, which hides
+    the global generators of ``random`` and NumPy from the search for generators.
+    """
     folder, steps = tmp_path_factory.mktemp("verify"), len(CASES) * STEPS
     conversions.write(folder, script(CASES.values()))
     with pytest.MonkeyPatch.context() as monkeypatch:
@@ -78,6 +80,8 @@ def verdict_of(tmp_path_factory):
 def verify(tmp_path, monkeypatch, capsys):
     """A function that runs the command on a diff, and returns its exit status and output."""
     prepare(monkeypatch, tmp_path)
+    if torch_releases.release_of(torch.__version__) >= torch_releases.OLDEST:  # as the server needs
+        monkeypatch.setattr(jobs, "_HORARUN", (forked_python(), *launched.HORARUN[1:]))
 
     def run(diff, *argv):
         conversions.write(tmp_path, diff)

@@ -17,11 +17,19 @@ from hora.cli.verify.records import Draw
 from hora.torch.generators import GLOBAL_GENERATORS, generator_of, preserving_states, seed_generator
 
 _KINDS = random.Random, numpy.random.RandomState, numpy.random.Generator
+_GLOBAL_METHODS: tuple[Any, ...] = random.getstate, numpy.random.get_state
 
 
 def created_generators() -> list[Any]:
-    """Returns the objects of ``random`` and NumPy that are generators."""
-    return [each for each in gc.get_objects() if type(each) in _KINDS]
+    """Returns the generators of ``random`` and NumPy, except the global ones."""
+    return [each for each in gc.get_objects() if type(each) in _KINDS and not is_global(each)]
+
+
+def is_global(generator: Any) -> bool:
+    """Returns whether it is the default generator of ``random``, NumPy or PyTorch."""
+    defaults = [each.__self__ for each in _GLOBAL_METHODS]
+    defaults += torch.default_generator, *torch.cuda.default_generators
+    return identity(generator) in map(identity, defaults)
 
 
 def identity(value: Any) -> int:

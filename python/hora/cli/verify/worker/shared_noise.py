@@ -7,17 +7,15 @@ that of LayerDrop, is correct.
 from __future__ import annotations
 
 import inspect
-import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-import numpy
 import torch
 
 from hora.cli.verify.worker.replay import Replay
-from hora.cli.verify.worker.seeds import identity
+from hora.cli.verify.worker.seeds import identity, is_global
 from hora.cli.verify.worker.session import Session
 from hora.torch.divided.leaves import Leaf
 from hora.torch.divided.options import Dims, dim_of
@@ -27,10 +25,7 @@ def is_own(generator: Any, leaves: Sequence[Leaf], in_dims: Dims) -> bool:
     """Returns whether a call gives each rank its own numbers from a generator."""
     key = identity(generator)
     paths = (each.path for each in leaves if identity(each.value) == key)
-    functions: tuple[Any, ...] = random.getstate, numpy.random.get_state
-    defaults = [each.__self__ for each in functions]
-    defaults += torch.default_generator, *torch.cuda.default_generators
-    return key in map(identity, defaults) or any(
+    return is_global(generator) or any(
         dim_of("in_dims", in_dims, path) is not None for path in paths
     )
 
