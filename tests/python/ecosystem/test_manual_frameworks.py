@@ -85,6 +85,7 @@ for is_divided in (False, True):
     trials.append([(each.params["lr"], each.value) for each in study.trials])
 torch.testing.assert_close(trials[1], trials[0], rtol=0, atol=1e-5)
 assert len(trials[1]) > 10 and hvd.allgather_object(trials[1]) == [trials[1]] * 2
+assert len(set(hvd.allgather_object(study.study_name))) == 1  # HyperbandPruner depends on it
 """
 # The program around the example of Lightning. A plain loop gives the expected weights.
 _FIT = """

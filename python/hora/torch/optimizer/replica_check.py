@@ -46,8 +46,8 @@ DIVIDED_CALL_REMEDY = (
     "creates the model, and give all ranks the same learning rate. Embedding(max_norm=...) changes "
     "the rows that it reads, so call that layer on the whole batch before each divided call, under "
     "torch.no_grad(). Initialize a layer that depends on data, such as ActNorm, with one call of "
-    "model.module on a whole batch. With LocalSGD or Gossip, train with hvd.wrap_loader, and call "
-    "optimizer.flush() before a divided call"
+    "model.module on a whole batch. With LocalSGD or Gossip, train on the shards of "
+    "hvd.DistributedSampler, and call optimizer.flush() before a divided call"
 )
 _ROUNDING = 1e-4  # relative to a parameter's norm
 _ROUNDING_OF_16_BITS = 1e-2

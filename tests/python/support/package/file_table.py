@@ -7,6 +7,7 @@ has the outputs of one process, the other ranks have none, and all ranks get the
 from __future__ import annotations
 
 import contextlib
+import glob
 import importlib
 import io
 import logging
@@ -35,6 +36,7 @@ USAGES = {
     "Saving a checkpoint": Usage(),
     "Loading a checkpoint": Usage("result = weights"),
     "Testing for a file": Usage("result = resume"),
+    "Listing checkpoints, as to find the newest": Usage("result = paths"),
     "Writing, copying or deleting another file": Usage(),
     "Creating an output folder": Usage(),
     "A name from the clock": Usage("result = name"),
@@ -48,7 +50,9 @@ USAGES = {
     "The script's own `get_rank()`, which returns 0 without DDP": Usage(
         "if is_main: os.mkdir('output')"
     ),
-    "A test of `WORLD_SIZE` or `RANK`, which `horarun` sets": Usage("result = use_ddp"),
+    "A test of `WORLD_SIZE`, `RANK` or `LOCAL_RANK`, which `horarun` sets": Usage(
+        "result = use_ddp"
+    ),
 }
 _PAGE = (ROOT / "docs/guides/training.md").read_text()
 _TABLE = _PAGE.partition("| Case | One process | With hora |\n|---|---|---|\n")[2].split("\n\n")[0]
@@ -84,7 +88,7 @@ def check_row(hvd: Any, case: str) -> None:
 def _run(line: str, usage: Usage, hvd: Any, rank: int) -> Outcome:
     """Runs a line and its usage in a new folder, in which rank 0 has an earlier checkpoint."""
     names = {
-        "hvd": hvd, "torch": torch, "numpy": numpy, "os": os, "logging": logging,
+        "hvd": hvd, "torch": torch, "numpy": numpy, "os": os, "glob": glob, "logging": logging,
         "weights": {"step": 2}, "scores": [0.5], "loader": range(3), "path": "model.pt",
         "logger": logging.Logger("script"), "get_rank": lambda: 0,
         "time": SimpleNamespace(strftime=lambda _: f"12000{rank}"),  # the ranks' clocks differ
