@@ -14,6 +14,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
+from hora._internal import torch_releases
 
 ONCE = (pytest.mark.once, pytest.mark.ranks(2), pytest.mark.cpu_only("tests the Python layer"))
 
@@ -57,6 +58,8 @@ def global_seed(global_seed, group):
 @pytest.fixture(scope="module")
 def world(group, tmp_path_factory):
     """Initializes the default group of ``torch.distributed`` with the same ranks."""
+    if torch_releases.release_of(torch.__version__) < torch_releases.OLDEST:
+        pytest.skip("the torch.distributed backend needs a newer PyTorch")
     folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
     options = {"rank": group.rank(), "world_size": group.size(), "timeout": timedelta(seconds=60)}
     dist.init_process_group("hora", init_method=f"file://{folder}/file", **options)

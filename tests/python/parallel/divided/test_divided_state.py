@@ -221,17 +221,23 @@ def test_act_norm_must_be_initialized_by_an_undivided_call(hvd):
     assert_close(model.state_dict(), reference.state_dict())
 
 
+@pytest.mark.parametrize("shards", ["DistributedSampler", "wrap_loader"])
 @pytest.mark.parametrize("algorithm", ["LocalSGD", "Gossip"])
-def test_local_updates_need_wrap_loader_and_a_flush_before_a_divided_call(hvd, algorithm):
+def test_local_updates_need_shards_and_a_flush_before_a_divided_call(hvd, algorithm, shards):
     def optimizer_of(model):
         return hvd.DistributedOptimizer(plain(model), algorithm=getattr(hvd, algorithm)(every=20))
 
     model, inputs = nn.Linear(3, 1), torch.randn(6 * hvd.size(), 3)
     failing, reference = copy.deepcopy(model), copy.deepcopy(model)
-    with pytest.raises(hvd.MismatchError, match=rf"{algorithm}.*wrap_loader.*optimizer\.flush"):
+    remedy = rf"{algorithm}.*DistributedSampler.*optimizer\.flush"
+    with pytest.raises(hvd.MismatchError, match=remedy):
         train(hvd.data_parallel(failing), optimizer_of(failing), [inputs] * 2)
     optimizer = optimizer_of(model)
-    train(model, optimizer, hvd.wrap_loader(DataLoader(inputs, len(inputs))))
+    if shards == "wrap_loader":
+        loader = hvd.wrap_loader(DataLoader(inputs, len(inputs)))
+    else:
+        loader = DataLoader(inputs, 6, sampler=hvd.DistributedSampler(inputs))
+    train(model, optimizer, loader)
     optimizer.flush()
     train(reference, plain(reference), [inputs])  # one local step and a mean equal one step
     assert_close(hvd.data_parallel(model)(inputs), reference(inputs))
