@@ -75,9 +75,10 @@ case $suite in
     oldest=$(realpath "$own")/oldest/site-packages # hora recognizes libraries by this folder name
     rm -rf "$oldest"
     install --target "$oldest" --requirement tools/pins_ecosystem_oldest.txt
-    # The pytest plugin of the newer huggingface-hub is not in the older one. Without USE_TF=0,
-    # Transformers 4 would import TensorFlow.
-    PYTHONPATH=$oldest USE_TF=0 run_tests -p no:huggingface_hub "$tests/test_trainer_restarts.py" \
+    # The pytest plugin of the newer huggingface-hub is not in the older one. The variable also
+    # reaches the pytest on the ranks of a test. Without USE_TF=0, Transformers 4 imports TensorFlow.
+    export PYTEST_ADDOPTS="${PYTEST_ADDOPTS:-} -p no:huggingface_hub"
+    PYTHONPATH=$oldest USE_TF=0 run_tests "$tests/test_trainer_restarts.py" \
       "$tests/test_lightning.py::test_data_parallel_matches_a_single_process" \
       "$tests/test_keras.py::test_ranks_match_single_process[tensorflow]"
     ;;
