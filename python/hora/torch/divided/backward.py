@@ -23,7 +23,7 @@ from hora.process_sets import global_process_set
 from hora.torch.divided import leaf_gradients, reports
 from hora.torch.divided.crossings import Captured, Exit, Owner, Pass, as_shared
 from hora.torch.divided.failed_passes import Failure, PassKey, agree_on_failure
-from hora.torch.divided.rank_weights import check_rank_weights, has_wrapped_loader
+from hora.torch.divided.rank_weights import check_rank_weights
 from hora.torch.divided.reach import is_checkpoint
 from hora.torch.divided.scope import Spans, running_call, running_passes, this_thread
 from hora.torch.operations.autograd import graph_nodes
@@ -172,13 +172,14 @@ def _merged(calls: Sequence[Captured]) -> Captured:
         any(each.has_checkpoint for each in calls),
         any(each.has_unreduced for each in calls),
         [leaf for each in calls for leaf in each.readable],
+        rank_weights=calls[-1].rank_weights,
     )
 
 
 def _run_pass(engine: Engine, arguments: EngineCall, current: _Pass) -> Any:
     is_shared = current.is_shared
-    if is_shared and current.owners and (arguments.accumulate_grad or has_wrapped_loader()):
-        check_rank_weights(current.roots, current.owners)
+    if is_shared and current.owners:
+        check_rank_weights(current.roots, current.calls, arguments.accumulate_grad)
     if not arguments.accumulate_grad:
         return _grad(engine, arguments, current) if current.owners else engine(arguments)
     outer = current.outer

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from hora.errors import MismatchError
-from hora.torch.divided.crossings import Captured, Exit
+from hora.torch.divided.crossings import Captured, Exit, RankWeights
 from hora.torch.divided.fingerprints import text_digest
 from hora.torch.divided.leaf_gradients import without_optimizer
 from hora.torch.divided.model_state import ModelState
-from hora.torch.divided.rank_weights import has_wrapped_loader
+from hora.torch.divided.rank_weights import current_rank_weights
 from hora.torch.divided.reach import Reach
 
 
@@ -20,7 +20,8 @@ class Facts(NamedTuple):
     has_others: Any  # this field and the next two are those of Captured
     has_checkpoint: Any
     has_unreduced: Any
-    has_loader: Any  # see has_wrapped_loader
+    has_weight: Any  # this field and the next are those of RankWeights
+    has_loader: Any
 
 
 class Captures:
@@ -36,12 +37,14 @@ class Captures:
         leaves = (
             [*reach.leaves, *state.trainable_tensors()] if reach.has_checkpoint else reach.leaves
         )
+        self._weights = current_rank_weights()
         self.own = Facts(
             text_digest(repr(sorted((each.owner.number, each.index) for each in reach.earlier))),
             reach.has_others,
             reach.has_checkpoint,
             bool(leaves and without_optimizer(leaves)),
-            has_wrapped_loader(),
+            self._weights.has_weight,
+            self._weights.has_loader,
         )
 
     def agree(self, gathered: Facts) -> Captured:
@@ -56,7 +59,10 @@ class Captures:
             if isinstance(crossing, Exit):
                 crossing.averages = True
         has_others, has_checkpoint = any(gathered.has_others), any(gathered.has_checkpoint)
-        captured = Captured(self._reach.leaves, has_others, has_checkpoint)
+        weights = RankWeights(
+            any(gathered.has_weight), any(gathered.has_loader), self._weights.weights_set
+        )
+        captured = Captured(self._reach.leaves, has_others, has_checkpoint, rank_weights=weights)
         if len(gathered.has_unreduced) == 1 or not any(gathered.has_unreduced):
             return captured
         readable, ddp_models = self._state.trainable_tensors(), self._state.ddp_models()

@@ -28,6 +28,16 @@ from hora.torch.parts.rows import gather_rows
 numbers = SequenceCounter()  # of the calls, and of the passes with create_graph=True
 
 
+class RankWeights(NamedTuple):
+    """The rank weights of the optimizers at the time of a call."""
+
+    has_weight: bool = False  # an optimizer of all ranks has a weight
+    # An optimizer trains on the parts of wrap_loader. The ranks' losses, and thus their gradients
+    # of the call's results, may then differ.
+    has_loader: bool = False
+    weights_set: int = 0  # this rank's value of TrackedParameters.weights_set
+
+
 class Captured(NamedTuple):
     """The values that a call has read without getting them as arguments."""
 
@@ -39,6 +49,7 @@ class Captured(NamedTuple):
     # same order on all ranks.
     readable: Sequence[torch.Tensor] = ()
     ddp_models: Sequence[Any] = ()
+    rank_weights: RankWeights = RankWeights()  # a flag is set if any rank has set it
 
 
 class Owner:

@@ -447,3 +447,57 @@ def test_unequal_rank_weights_and_the_remedy(hvd, source):
         model.module(rows).square().mean().backward()
         assert_close(gradients(model), gradients(single))
         optimizer.step()
+
+
+def test_unequal_rank_weights_after_the_call_raise(hvd):
+    model = hvd.data_parallel(network())
+    optimizer = wrapped(hvd, model)
+    loss = model(torch.randn(7, 3)).square().mean()
+    optimizer.set_weight(1 + hvd.rank())
+    with pytest.raises(hvd.UsageError, match="needs equal rank weights"):
+        loss.backward()
+
+
+@pytest.fixture
+def only_explicit_collections():
+    gc.disable()
+    yield
+    gc.enable()
+    gc.collect()
+
+
+def drop_weighted_optimizer(hvd, source):
+    """Leaves an optimizer with unequal rank weights in a reference cycle."""
+    model = network()
+    garbage = [model, optimizer := wrapped(hvd, model)]
+    if source == "wrap_loader":
+        rows = TensorDataset(torch.randn(2 * hvd.size() + 1, 3))
+        garbage.append(batches := iter(hvd.wrap_loader(DataLoader(rows, len(rows)), optimizer)))
+        next(batches)
+    else:
+        optimizer.set_weight(1 + hvd.rank())
+    garbage.append(garbage)
+
+
+@pytest.mark.usefixtures("only_explicit_collections")
+@pytest.mark.parametrize("source", ["wrap_loader", "set_weight"])
+@pytest.mark.parametrize("collection", ["before the call", "after the call", "never"])
+@pytest.mark.parametrize("use", ["backward", "equal weights", "autograd.grad"])
+def test_dropped_optimizer_that_only_one_rank_has_collected(hvd, source, collection, use):
+    drop_weighted_optimizer(hvd, source)
+    model, inputs = hvd.data_parallel(network()), torch.randn(7, 3)
+    single, optimizer = copy.deepcopy(model.module), wrapped(hvd, model)
+    single(inputs).square().mean().backward()
+    if use == "equal weights":
+        optimizer.set_weight(3)
+    if collection == "before the call" and hvd.rank() == 1:
+        gc.collect()
+    loss = model(inputs).square().mean()
+    if collection == "after the call" and hvd.rank() == 1:
+        gc.collect()
+    if use == "autograd.grad":
+        assert_close(list(torch.autograd.grad(loss, list(model.parameters()))), gradients(single))
+    else:
+        loss.backward()
+        assert_close(gradients(model), gradients(single))
+        optimizer.step()

@@ -61,6 +61,7 @@ class TrackedParameters:
     """
 
     instances: ClassVar[weakref.WeakSet[TrackedParameters]] = weakref.WeakSet()
+    weights_set: ClassVar[int] = 0  # how often an instance for all ranks has got a weight
 
     def __init__(
         self,
@@ -202,6 +203,8 @@ class TrackedParameters:
     def set_weight(self, weight: float | None) -> None:
         """Records the rank's weight, by which the gradients must be multiplied."""
         self.weight = weight
+        if weight is not None and not self.set_id:
+            TrackedParameters.weights_set += 1
         self.sender.set_weighted(weight is not None)
 
     def disable_direct_path(self, states: Sequence[ParameterState]) -> None:
