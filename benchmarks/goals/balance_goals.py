@@ -76,11 +76,11 @@ ENCODER_CASES = _by_name(
 DECODER_CASES = _by_name(
     Case(DECODER, INSTRUCTIONS, 16, turns=6),
     Case(DECODER, SENTENCES, 16, turns=8),
-    Case(DECODER, REVIEWS, 8, turns=4),
+    Case(DECODER, REVIEWS, 8, turns=6),
 )
 TRANSLATION_CASES = _by_name(
-    Case(TRANSLATOR, SIMILAR_TARGETS, 16, turns=4),
-    Case(TRANSLATOR, INDEPENDENT_TARGETS, 16, turns=4),
+    Case(TRANSLATOR, SIMILAR_TARGETS, 16, turns=6),
+    Case(TRANSLATOR, INDEPENDENT_TARGETS, 16, turns=6),
 )
 SPEECH_CASES = _by_name(Case(SPEECH, CLIPS, 16, turns=6))
 LINKS = {"1 Gbit/s": 1000, "10 Gbit/s": 10_000}
