@@ -72,7 +72,7 @@ INSPECTING_FILES = {
     "recovery/script_position.py": "unit/recovery/test_trainer_identity.py",
     "recovery/transformers_trainer.py": "ecosystem/test_trainer_restarts.py",
     "torch/algorithms/sharded/retired_storages.py": "parallel/algorithms/test_sharded_update.py",
-    "torch/divided/leaf_matching.py": "parallel/divided/test_divided_gradients.py",
+    "torch/divided/gradients/leaf_matching.py": "parallel/divided/test_divided_gradients.py",
     "torch/optimizer/aliases.py": "parallel/optimizer/test_partial_step.py",
 }
 

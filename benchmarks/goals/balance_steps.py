@@ -14,7 +14,7 @@ from typing import Any
 import hora.torch as hvd
 import numpy
 import torch
-from hora.torch.divided.costs import divide_by_cost
+from hora.torch.divided.balancing.costs import divide_by_cost
 from torch import nn
 
 from benchmarks.goals import scaling_steps, text_lengths, worker

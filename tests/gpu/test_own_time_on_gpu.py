@@ -6,8 +6,8 @@ import time
 
 import pytest
 import torch
-from hora.torch.divided import own_time
-from hora.torch.divided.own_time import OwnTime, lag_of
+from hora.torch.divided.balancing import own_time
+from hora.torch.divided.balancing.own_time import OwnTime, lag_of
 
 pytestmark = pytest.mark.ranks(2)
 CUDA = torch.device("cuda")

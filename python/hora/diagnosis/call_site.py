@@ -30,7 +30,8 @@ _PASS_MATCHING = re.compile(r"/hora/torch/optimizer/backward/rounds\.py")
 _WRAPPED_LOADER = re.compile(r"/hora/torch/loader/(?:batch_stream|draw_check)\.py")
 _PARALLEL_LOADER = re.compile(r"/hora/torch/parallel_loading/exchange\.py")
 _DIVIDED_CALL = re.compile(
-    r'/hora/torch/divided/(?:call\.py|leaf_gradients\.py|backward\.py", line \d+ in _grad$)',
+    r"/hora/torch/divided/(?:call\.py|gradients/leaf_gradients\.py"
+    r'|gradients/backward\.py", line \d+ in _grad$)',
     re.MULTILINE,
 )
 _ADMISSION = re.compile(r'/hora/elastic/retry_loop\.py", line \d+ in _admit_new_ranks')

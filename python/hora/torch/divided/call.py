@@ -14,30 +14,30 @@ from hora.core.interruptions import is_interruption
 from hora.errors import HoraError, MismatchError, UsageError
 from hora.process_sets import global_process_set
 from hora.torch.divided import reports
-from hora.torch.divided.arguments import Arguments
-from hora.torch.divided.backward import follow_interruption, watch_backward_passes
+from hora.torch.divided.arguments.arguments import Arguments
+from hora.torch.divided.balancing.division import Division, divide_by_count, divide_by_length
+from hora.torch.divided.balancing.speeds import NO_REPORT, Speeds, current_speeds
 from hora.torch.divided.call_counts import call_counts
-from hora.torch.divided.crossings import Exit, Owner
-from hora.torch.divided.division import Division, divide_by_count, divide_by_length
-from hora.torch.divided.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
-from hora.torch.divided.exchange import Join, Usage
-from hora.torch.divided.fingerprints import fingerprints_of, text_digest
+from hora.torch.divided.checks.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
+from hora.torch.divided.checks.fingerprints import fingerprints_of, text_digest
+from hora.torch.divided.checks.model_state import ModelState
+from hora.torch.divided.checks.sequence_layers import SequenceLayers
+from hora.torch.divided.checks.whole_lists import Guard, explain_type_error, release_all
 from hora.torch.divided.generators import OwnGenerators, given_generators
+from hora.torch.divided.gradients.backward import follow_interruption, watch_backward_passes
+from hora.torch.divided.gradients.crossings import Exit, Owner
+from hora.torch.divided.gradients.selection import select_rows
+from hora.torch.divided.gradients.ties import Ties
 from hora.torch.divided.history import History
-from hora.torch.divided.model_state import ModelState
 from hora.torch.divided.observer import Observer, PieceArguments
 from hora.torch.divided.options import UNSTATED_DIMS, Options, Signature
-from hora.torch.divided.outputs import Outputs
-from hora.torch.divided.results import Context, version_of
+from hora.torch.divided.results.exchange import Join, Usage
+from hora.torch.divided.results.outputs import Outputs
+from hora.torch.divided.results.results import Context, version_of
+from hora.torch.divided.results.small_batches import small_batches
 from hora.torch.divided.scope import Span, enclosing_span, next_node_number, this_thread
-from hora.torch.divided.selection import select_rows
-from hora.torch.divided.sequence_layers import SequenceLayers
-from hora.torch.divided.small_batches import small_batches
-from hora.torch.divided.speeds import NO_REPORT, Speeds, current_speeds
-from hora.torch.divided.ties import Ties
 from hora.torch.divided.tracing import is_recorded
 from hora.torch.divided.unjoined import PendingTotal
-from hora.torch.divided.whole_lists import Guard, explain_type_error, release_all
 from hora.torch.parts.containers import Path
 from hora.torch.parts.error_transfer import add_note, describe_error
 from hora.torch.parts.part import NO_PART, Part

@@ -11,8 +11,8 @@ from torch import nn
 from hora._internal import script_warnings
 from hora.errors import UsageError
 from hora.membership.detect import is_elastic
+from hora.torch.divided.arguments.fields import without_fields
 from hora.torch.divided.call import Call, Function, start_call
-from hora.torch.divided.fields import without_fields
 from hora.torch.divided.history import History
 from hora.torch.divided.layers import add_layers_of
 from hora.torch.divided.module import DividedContainer, DividedModule

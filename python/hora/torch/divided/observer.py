@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
-from hora.torch.divided.arguments import Arguments
-from hora.torch.divided.division import Division
+from hora.torch.divided.arguments.arguments import Arguments
+from hora.torch.divided.balancing.division import Division
 from hora.torch.divided.history import History
 from hora.torch.divided.options import Options, Signature
 

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from hora._internal.message_text import ranks_text
 from hora.core.interruptions import mark_as_from_other_rank
 from hora.errors import HoraError, MismatchError, UsageError
-from hora.torch.divided.arguments import Arguments
-from hora.torch.divided.equal_values import ARGUMENT_REMEDY
+from hora.torch.divided.arguments.arguments import Arguments
+from hora.torch.divided.checks.equal_values import ARGUMENT_REMEDY
 from hora.torch.objects import allgather_object
 from hora.torch.parts.error_transfer import add_note, describe_error, restore_error
 from hora.torch.parts.part import Part

@@ -5,7 +5,7 @@ import copy
 import hora.torch as hvd
 import torch
 import torch.distributed as dist
-from hora.torch.divided import leaf_gradients
+from hora.torch.divided.gradients import leaf_gradients
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel

@@ -25,7 +25,7 @@ hvd.set_seed(0)
 model, inputs = torch.nn.Linear(2, 2), torch.ones(4, 2)
 """
 FAILING_DDP = """
-from hora.torch.divided import failed_passes
+from hora.torch.divided.gradients import failed_passes
 failed_passes._OTHER_GROUP_TIMEOUT_S = 0.1
 torch.distributed.init_process_group("hora")
 outputs = hvd.data_parallel(torch.nn.parallel.DistributedDataParallel(model))(inputs)

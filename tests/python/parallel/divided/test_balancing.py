@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from hora.torch.divided import speeds
+from hora.torch.divided.balancing import speeds
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint

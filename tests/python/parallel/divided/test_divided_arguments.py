@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy
 import pytest
 import torch
-from hora.torch.divided.small_batches import SmallBatches
+from hora.torch.divided.results.small_batches import SmallBatches
 from torch import nn
 from torch.nn.utils.rnn import pack_padded_sequence
 

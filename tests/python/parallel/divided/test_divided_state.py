@@ -10,7 +10,7 @@ import weakref
 
 import pytest
 import torch
-from hora.torch.divided.state_sample import StateSample
+from hora.torch.divided.checks.state_sample import StateSample
 from torch import nn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader

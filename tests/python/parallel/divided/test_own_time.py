@@ -12,7 +12,7 @@ import pytest
 import torch
 from hora import _core
 from hora.diagnosis.report import own_report
-from hora.torch.divided.own_time import OwnTime, lag_of
+from hora.torch.divided.balancing.own_time import OwnTime, lag_of
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.once]
 CPU = torch.device("cpu")

@@ -13,7 +13,7 @@ import hora
 import hora.torch as hvd
 import torch
 from hora import _core
-from hora.torch.divided import backward
+from hora.torch.divided.gradients import backward
 from torch import nn
 
 _PACKAGE = os.path.dirname(hora.__file__)

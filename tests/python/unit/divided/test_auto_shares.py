@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from hora.torch.divided.shares import MAX_SHARE, MIN_SHARE, AutoShares
+from hora.torch.divided.balancing.shares import MAX_SHARE, MIN_SHARE, AutoShares
 
 pytestmark = pytest.mark.torch_independent
 

@@ -7,7 +7,7 @@ import random
 
 import pytest
 from hora import _core
-from hora.torch.divided.costs import divide_by_cost, piece_cost
+from hora.torch.divided.balancing.costs import divide_by_cost, piece_cost
 
 
 def random_lengths(draw, rows, masks=2):

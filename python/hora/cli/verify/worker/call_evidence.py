@@ -19,8 +19,8 @@ from hora.cli.verify.worker import padding
 from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.sketches import sketch
 from hora.cli.verify.worker.trials import Term, Trial, Trials
-from hora.torch.divided.arguments import Arguments
-from hora.torch.divided.division import Division, Piece
+from hora.torch.divided.arguments.arguments import Arguments
+from hora.torch.divided.balancing.division import Division, Piece
 from hora.torch.divided.leaves import ARRAYS, Leaf, Samples
 from hora.torch.divided.options import Options, dim_of
 from hora.torch.operations.autograd import graph_nodes

@@ -23,10 +23,10 @@ from hora.cli.verify.worker.session import Session
 from hora.cli.verify.worker.sketches import byte_count
 from hora.cli.verify.worker.trials import GeneratorStates, Trials, results_of
 from hora.errors import HoraError, UsageError
-from hora.torch.divided.arguments import Arguments
+from hora.torch.divided.arguments.arguments import Arguments
+from hora.torch.divided.arguments.fields import without_fields
+from hora.torch.divided.balancing.division import Division
 from hora.torch.divided.call import Call, runs_undivided
-from hora.torch.divided.division import Division
-from hora.torch.divided.fields import without_fields
 from hora.torch.divided.leaves import has_leaves
 from hora.torch.divided.observer import Definition, PieceArguments
 from hora.torch.divided.options import dim_of

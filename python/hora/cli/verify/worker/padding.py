@@ -10,9 +10,9 @@ import numpy
 import torch
 
 from hora.cli.verify.worker.session import Session
+from hora.torch.divided.balancing.padding import Mask, Padding
 from hora.torch.divided.leaves import ARRAYS, Leaf
 from hora.torch.divided.options import Options, dim_of
-from hora.torch.divided.padding import Mask, Padding
 from hora.torch.parts.containers import Path, path_text
 
 

@@ -18,8 +18,8 @@ import torch
 
 from hora.core.ops import SequenceCounter
 from hora.process_sets import global_process_set
-from hora.torch.divided.division import Division
-from hora.torch.divided.inner_gradients import WatchedResult
+from hora.torch.divided.balancing.division import Division
+from hora.torch.divided.gradients.inner_gradients import WatchedResult
 from hora.torch.divided.scope import PassScope, running_passes
 from hora.torch.parts.averages import Averages, Gradients, Like
 from hora.torch.parts.results import BatchResults, Select

@@ -11,15 +11,15 @@ import torch
 from torch.nn.utils.rnn import PackedSequence
 
 from hora.errors import UsageError
-from hora.torch.divided.dims_advice import dimension_error, in_dims_text, rows_error
-from hora.torch.divided.division import Division, Piece
+from hora.torch.divided.arguments.dims_advice import dimension_error, in_dims_text, rows_error
+from hora.torch.divided.arguments.masks import find_padding
+from hora.torch.divided.arguments.tensor_types import with_subclass_of
+from hora.torch.divided.balancing.division import Division, Piece
+from hora.torch.divided.balancing.padding import NO_PADDING, Padding
+from hora.torch.divided.checks.whole_lists import Guard, is_long_list_of_scalars
 from hora.torch.divided.history import History
 from hora.torch.divided.leaves import Leaf, Samples, describe, has_leaves, leaves_of
-from hora.torch.divided.masks import find_padding
 from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of
-from hora.torch.divided.padding import NO_PADDING, Padding
-from hora.torch.divided.tensor_types import with_subclass_of
-from hora.torch.divided.whole_lists import Guard, is_long_list_of_scalars
 from hora.torch.parts.containers import Path, Step, replace
 
 

@@ -21,7 +21,7 @@ from hora import runtime
 from hora.core.ops import reset_count
 from hora.errors import UsageError
 from hora.process_sets import global_process_set
-from hora.torch.divided.inventory import (
+from hora.torch.divided.checks.inventory import (
     TENSORS_PER_CALL,
     Inventory,
     Layer,
@@ -29,11 +29,11 @@ from hora.torch.divided.inventory import (
     every_nth,
     is_uninitialized,
 )
+from hora.torch.divided.checks.references import References
+from hora.torch.divided.checks.state_sample import StateSample, with_parameter_remedy
+from hora.torch.divided.checks.unnamed_parameters import UnnamedParameters
 from hora.torch.divided.leaves import Leaf
-from hora.torch.divided.references import References
 from hora.torch.divided.scope import layer_collective
-from hora.torch.divided.state_sample import StateSample, with_parameter_remedy
-from hora.torch.divided.unnamed_parameters import UnnamedParameters
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.backward.passes import all_passes
 from hora.torch.optimizer.backward.running_statistics import statistics_of

@@ -22,7 +22,7 @@ from torch.nn.parameter import is_lazy
 from hora import runtime
 from hora._internal.message_text import ranks_text
 from hora.errors import MismatchError
-from hora.torch.divided.fingerprints import fingerprints_of
+from hora.torch.divided.checks.fingerprints import fingerprints_of
 from hora.torch.objects import allgather_object
 from hora.torch.operations.checksums import checksum
 from hora.torch.optimizer.reducer.reducer import GradientReducer

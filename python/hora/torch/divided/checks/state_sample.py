@@ -26,9 +26,9 @@ from torch.nn.utils.rnn import pad_sequence
 from hora import runtime
 from hora._internal.message_text import ranks_text
 from hora.errors import MismatchError
-from hora.torch.divided import fingerprints
-from hora.torch.divided.equal_values import late_checks
-from hora.torch.divided.inventory import every_nth
+from hora.torch.divided.checks import fingerprints
+from hora.torch.divided.checks.equal_values import late_checks
+from hora.torch.divided.checks.inventory import every_nth
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.replica_check import DIVIDED_CALL_REMEDY
 from hora.torch.parts.rows import GatheredRows

@@ -15,7 +15,7 @@ from hora._internal.message_text import ranks_text
 from hora.core.interruptions import interrupt, is_interruption, mark_as_from_other_rank
 from hora.errors import HoraError, UsageError, WaitTimeoutError
 from hora.torch.divided import reports
-from hora.torch.divided.crossings import numbers
+from hora.torch.divided.gradients.crossings import numbers
 from hora.torch.objects import allgather_object
 from hora.torch.optimizer.backward.passes import reporting_late_error, wait_for_gpu_hooks
 from hora.torch.optimizer.reducer.reducer import GradientReducer

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 import torch
 
-from hora.torch.divided.crossings import Crossing, Exit
-from hora.torch.divided.reach import HAS_GRAD, PARAMETER, bit_of
+from hora.torch.divided.gradients.crossings import Crossing, Exit
+from hora.torch.divided.gradients.reach import HAS_GRAD, PARAMETER, bit_of
 from hora.torch.objects import allgather_object
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer.backward.passes import all_passes

@@ -20,11 +20,12 @@ from hora import runtime
 from hora.core.interruptions import is_interruption
 from hora.errors import MismatchError, StallError, UsageError
 from hora.process_sets import global_process_set
-from hora.torch.divided import leaf_gradients, reports
-from hora.torch.divided.crossings import Captured, Exit, Owner, Pass, as_shared
-from hora.torch.divided.failed_passes import Failure, PassKey, agree_on_failure
-from hora.torch.divided.rank_weights import check_rank_weights
-from hora.torch.divided.reach import is_checkpoint
+from hora.torch.divided import reports
+from hora.torch.divided.gradients import leaf_gradients
+from hora.torch.divided.gradients.crossings import Captured, Exit, Owner, Pass, as_shared
+from hora.torch.divided.gradients.failed_passes import Failure, PassKey, agree_on_failure
+from hora.torch.divided.gradients.rank_weights import check_rank_weights
+from hora.torch.divided.gradients.reach import is_checkpoint
 from hora.torch.divided.scope import Spans, running_call, running_passes, this_thread
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer import activity

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import torch
 
-from hora.torch.divided.inventory import TENSORS_IN_FIRST_CALL, TENSORS_PER_CALL, every_nth
-from hora.torch.divided.state_sample import (
+from hora.torch.divided.checks.inventory import TENSORS_IN_FIRST_CALL, TENSORS_PER_CALL, every_nth
+from hora.torch.divided.checks.state_sample import (
     SEED_TRIAL,
     STRICT,
     TRIAL,

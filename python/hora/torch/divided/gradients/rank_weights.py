@@ -13,7 +13,7 @@ from typing import Any
 
 from hora.errors import UsageError
 from hora.process_sets import global_process_set
-from hora.torch.divided.crossings import Captured, RankWeights
+from hora.torch.divided.gradients.crossings import Captured, RankWeights
 from hora.torch.operations.autograd import graph_nodes
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.replica_check import allreduce_max

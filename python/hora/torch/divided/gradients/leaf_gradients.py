@@ -16,9 +16,9 @@ from torch import nn
 from hora import runtime
 from hora.core.ops import ReduceOp, reset_count
 from hora.errors import UsageError
-from hora.torch.divided.crossings import Captured, Pass, as_shared
-from hora.torch.divided.leaf_matching import Match, match_leaves
-from hora.torch.divided.speeds import end_lap
+from hora.torch.divided.balancing.speeds import end_lap
+from hora.torch.divided.gradients.crossings import Captured, Pass, as_shared
+from hora.torch.divided.gradients.leaf_matching import Match, match_leaves
 from hora.torch.operations.handle import wait_all
 from hora.torch.operations.submission import start_group_in_place
 from hora.torch.operations.tensors import PLAIN_TYPES

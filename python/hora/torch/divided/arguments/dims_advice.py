@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hora.errors import UsageError
+from hora.torch.divided.checks.whole_lists import is_long_list_of_scalars
 from hora.torch.divided.leaves import ARRAYS, Leaf, Samples
 from hora.torch.divided.options import Dims, dim_of
-from hora.torch.divided.whole_lists import is_long_list_of_scalars
 from hora.torch.parts.containers import Path
 
 _SAMPLES_REMEDY = (

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.autograd.graph import get_gradient_edge
 
-from hora.torch.divided.crossings import Crossing, Exit, Owner
+from hora.torch.divided.gradients.crossings import Crossing, Exit, Owner
 
 # The bits of a mask. Those above them stand for the crossings of the call, by their index.
 HAS_GRAD = 1

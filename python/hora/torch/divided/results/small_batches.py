@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from torch import nn
 
 from hora._internal import script_warnings
-from hora.torch.divided.division import Division
-from hora.torch.divided.results import Result
+from hora.torch.divided.balancing.division import Division
+from hora.torch.divided.results.results import Result
 
 _FIRST_CALLS = 20
 

@@ -13,15 +13,19 @@ from torch.nn.utils.rnn import PackedSequence
 
 from hora._internal.message_text import ranks_text
 from hora.errors import UsageError
-from hora.torch.divided.crossings import row_selector
-from hora.torch.divided.division import Division
-from hora.torch.divided.equal_values import late_checks
-from hora.torch.divided.fingerprints import fingerprints_of, text_digest
+from hora.torch.divided.arguments.tensor_types import (
+    channels_last_of,
+    subclass_of,
+    with_subclass_of,
+)
+from hora.torch.divided.balancing.division import Division
+from hora.torch.divided.balancing.padding import Padding
+from hora.torch.divided.checks.equal_values import late_checks
+from hora.torch.divided.checks.fingerprints import fingerprints_of, text_digest
+from hora.torch.divided.gradients.crossings import row_selector
 from hora.torch.divided.history import History
 from hora.torch.divided.leaves import ARRAYS, Samples, describe
 from hora.torch.divided.options import Options, dim_of
-from hora.torch.divided.padding import Padding
-from hora.torch.divided.tensor_types import channels_last_of, subclass_of, with_subclass_of
 from hora.torch.divided.unjoined import DECORATOR_REMEDY, Unconfirmed, Unjoined, message_of
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import Path, path_text

@@ -13,7 +13,7 @@ from hora.torch.divided.history import History
 from hora.torch.divided.leaves import ARRAYS, has_leaves, leaves_of
 from hora.torch.divided.options import Dims
 from hora.torch.divided.reports import first_difference
-from hora.torch.divided.results import SHAPE_REMEDY, Context, NotJoined, Result, result_of
+from hora.torch.divided.results.results import SHAPE_REMEDY, Context, NotJoined, Result, result_of
 from hora.torch.divided.unjoined import Unjoined
 from hora.torch.parts.containers import Path, items_of, path_text, replace
 

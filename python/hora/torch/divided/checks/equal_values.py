@@ -11,7 +11,7 @@ import torch
 from hora._internal.message_text import ranks_text
 from hora.core.ops import reset_count
 from hora.errors import MismatchError
-from hora.torch.divided.fingerprints import Fingerprint
+from hora.torch.divided.checks.fingerprints import Fingerprint
 
 # Takes the gathered rows of all ranks, and raises if they show a fault.
 Check = Callable[[list[list[float]]], None]

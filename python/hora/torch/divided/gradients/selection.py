@@ -7,12 +7,12 @@ from typing import Any
 
 import torch
 
-from hora.torch.divided.crossings import Entry, Owner
-from hora.torch.divided.division import Division
-from hora.torch.divided.fields import field_rows, whole_tensor
+from hora.torch.divided.arguments.fields import field_rows, whole_tensor
+from hora.torch.divided.arguments.tensor_types import channels_last_of
+from hora.torch.divided.balancing.division import Division
+from hora.torch.divided.gradients.crossings import Entry, Owner
+from hora.torch.divided.gradients.ties import Ties
 from hora.torch.divided.leaves import Leaf, Samples
-from hora.torch.divided.tensor_types import channels_last_of
-from hora.torch.divided.ties import Ties
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import Path, flatten, replace
 from hora.torch.parts.divided_field import DividedField

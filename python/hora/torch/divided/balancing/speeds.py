@@ -9,8 +9,8 @@ import torch
 
 from hora import runtime
 from hora.core.ops import reset_count
-from hora.torch.divided.own_time import OwnTime, lag_of
-from hora.torch.divided.shares import AutoShares
+from hora.torch.divided.balancing.own_time import OwnTime, lag_of
+from hora.torch.divided.balancing.shares import AutoShares
 from hora.torch.optimizer import activity
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 

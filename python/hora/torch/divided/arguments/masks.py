@@ -12,11 +12,11 @@ import torch
 
 from hora._internal import script_warnings
 from hora.errors import UsageError
-from hora.torch.divided.equal_values import late_checks
-from hora.torch.divided.fields import any_of_rows, whole_tensor
+from hora.torch.divided.arguments.fields import any_of_rows, whole_tensor
+from hora.torch.divided.balancing.padding import Mask, Padding
+from hora.torch.divided.checks.equal_values import late_checks
 from hora.torch.divided.leaves import ARRAYS, Leaf, describe
 from hora.torch.divided.options import MaskOptions, Options, Signature, positions_of
-from hora.torch.divided.padding import Mask, Padding
 from hora.torch.parts.containers import Path
 from hora.torch.parts.divided_field import DividedField
 

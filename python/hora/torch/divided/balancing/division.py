@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
-from hora.torch.divided.costs import divide_by_cost, piece_cost
-from hora.torch.divided.padding import Mask
+from hora.torch.divided.balancing.costs import divide_by_cost, piece_cost
+from hora.torch.divided.balancing.padding import Mask
 from hora.torch.parts.part import Part, equal_sizes, part_of
 
 

@@ -24,7 +24,7 @@ from hora.torch.divided.module import DividedModule
 
 _MAX_DEPTH = 5
 _MAX_ITEMS = 16  # a longer container is data, unless its first item is a module or is trainable
-_PACKAGE = f"{Path(__file__).parents[2]}/"  # an editable installation is outside site-packages
+_PACKAGE = f"{Path(__file__).parents[3]}/"  # an editable installation is outside site-packages
 _DATA = (int, float, str, bytes, type(None), type, numpy.ndarray)
 
 

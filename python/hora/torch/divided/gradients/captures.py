@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from hora.errors import MismatchError
-from hora.torch.divided.crossings import Captured, Exit, RankWeights
-from hora.torch.divided.fingerprints import text_digest
-from hora.torch.divided.leaf_gradients import without_optimizer
-from hora.torch.divided.model_state import ModelState
-from hora.torch.divided.rank_weights import current_rank_weights
-from hora.torch.divided.reach import Reach
+from hora.torch.divided.checks.fingerprints import text_digest
+from hora.torch.divided.checks.model_state import ModelState
+from hora.torch.divided.gradients.crossings import Captured, Exit, RankWeights
+from hora.torch.divided.gradients.leaf_gradients import without_optimizer
+from hora.torch.divided.gradients.rank_weights import current_rank_weights
+from hora.torch.divided.gradients.reach import Reach
 
 
 class Facts(NamedTuple):

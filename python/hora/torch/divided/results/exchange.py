@@ -12,16 +12,17 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from hora.errors import MismatchError
-from hora.torch.divided import embeddings, reports
-from hora.torch.divided.captures import Captures, Facts
-from hora.torch.divided.crossings import Exit, Owner
-from hora.torch.divided.equal_values import EqualValues
-from hora.torch.divided.inner_gradients import WatchedResult
-from hora.torch.divided.model_state import ModelState
-from hora.torch.divided.outputs import Outputs
-from hora.torch.divided.reach import Reach
-from hora.torch.divided.results import Context, Received
-from hora.torch.divided.ties import Ties, lacks_parameter, parameter_token
+from hora.torch.divided import reports
+from hora.torch.divided.checks.equal_values import EqualValues
+from hora.torch.divided.checks.model_state import ModelState
+from hora.torch.divided.gradients import embeddings
+from hora.torch.divided.gradients.captures import Captures, Facts
+from hora.torch.divided.gradients.crossings import Exit, Owner
+from hora.torch.divided.gradients.inner_gradients import WatchedResult
+from hora.torch.divided.gradients.reach import Reach
+from hora.torch.divided.gradients.ties import Ties, lacks_parameter, parameter_token
+from hora.torch.divided.results.outputs import Outputs
+from hora.torch.divided.results.results import Context, Received
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import flatten, path_text
 from hora.torch.parts.results import Select

@@ -1,0 +1,1 @@
+"""The arguments of a divided call, and the masks among them."""

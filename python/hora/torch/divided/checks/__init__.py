@@ -1,0 +1,1 @@
+"""The checks of a divided call's arguments, layers and models."""

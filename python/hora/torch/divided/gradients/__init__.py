@@ -1,0 +1,1 @@
+"""The gradients that cross the boundary of a divided call, and its backward passes."""

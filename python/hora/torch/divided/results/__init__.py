@@ -1,0 +1,1 @@
+"""The results of a divided call, and the collective that joins them."""
