@@ -31,7 +31,7 @@ _WRAPPED_LOADER = re.compile(r"/hora/torch/loader/(?:batch_stream|draw_check)\.p
 _PARALLEL_LOADER = re.compile(r"/hora/torch/parallel_loading/exchange\.py")
 _DIVIDED_CALL = re.compile(
     r"/hora/torch/divided/(?:call\.py|gradients/leaf_gradients\.py"
-    r'|gradients/backward\.py", line \d+ in _grad$)',
+    r"|gradients/grad_calls\.py)",
     re.MULTILINE,
 )
 _ADMISSION = re.compile(r'/hora/elastic/retry_loop\.py", line \d+ in _admit_new_ranks')

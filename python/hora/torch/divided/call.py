@@ -24,8 +24,9 @@ from hora.torch.divided.checks.model_state import ModelState
 from hora.torch.divided.checks.sequence_layers import SequenceLayers
 from hora.torch.divided.checks.whole_lists import Guard, explain_type_error, release_all
 from hora.torch.divided.generators import OwnGenerators, given_generators
-from hora.torch.divided.gradients.backward import follow_interruption, watch_backward_passes
+from hora.torch.divided.gradients.backward import watch_backward_passes
 from hora.torch.divided.gradients.crossings import Exit, Owner
+from hora.torch.divided.gradients.failed_passes import follow_interruption
 from hora.torch.divided.gradients.selection import select_rows
 from hora.torch.divided.gradients.ties import Ties
 from hora.torch.divided.history import History

@@ -9,10 +9,9 @@ import torch
 
 from hora import runtime
 from hora.core.ops import reset_count
+from hora.torch.divided import optimizers
 from hora.torch.divided.balancing.own_time import OwnTime, lag_of
 from hora.torch.divided.balancing.shares import AutoShares
-from hora.torch.optimizer import activity
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 NO_REPORT = 0.0, 0.0
 
@@ -70,9 +69,9 @@ def end_lap() -> None:
         _speeds[0].has_stepped = True
 
 
-def _on_training(reducer: GradientReducer, is_step: bool) -> None:
-    if is_step and reducer.set_id == 0:  # all ranks take such a step
+def _on_step(has_all_ranks: bool) -> None:
+    if has_all_ranks:
         end_lap()
 
 
-activity.observers.append(_on_training)
+optimizers.on_step(_on_step)

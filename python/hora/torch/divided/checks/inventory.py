@@ -10,8 +10,7 @@ import torch
 from torch import nn
 from torch.nn.modules.lazy import LazyModuleMixin
 
-from hora.torch.optimizer.backward.passes import all_passes
-from hora.torch.optimizer.backward.running_statistics import STATISTICS, Packs, statistics_of
+from hora.torch.divided.optimizers import STATISTICS, Packs, statistics_of, wrapped_models
 
 _ITEMS_PER_CALL = 8  # a model with n modules and tensors is searched again after n / 8 calls
 _MIN_CALLS_PER_SEARCH = 16
@@ -153,14 +152,14 @@ class Inventory:
 
     def averaged_layers(self) -> NormLayers:
         """Returns the layers to average. DDP and ``average_running_stats=False`` exclude some."""
-        wrapped = [(each.model, each) for each in all_passes() if each.model is not None]
-        key = [id(model) for model, _ in wrapped]
+        wrapped = wrapped_models()
+        key = [id(each.model) for each in wrapped]
         if self._averaged is None or self._averaged[0] != key:
             in_step: set[Layer] = set()
             excluded: set[Layer] = set()
-            for model, passes in wrapped:
-                is_averaged = passes.statistics.layers and not passes.reducer.set_id
-                (in_step if is_averaged else excluded).update(map(weakref.ref, model.modules()))
+            for each in wrapped:
+                modules = map(weakref.ref, each.model.modules())
+                (in_step if each.averages_statistics else excluded).update(modules)
             excluded = (excluded - in_step) | self._in_ddp
             layers = [x for x in self.norm_layers if x not in excluded and _has_statistics(x())]
             self._averaged = key, NormLayers([x for x in layers if x not in in_step], layers)

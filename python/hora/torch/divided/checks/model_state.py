@@ -33,11 +33,14 @@ from hora.torch.divided.checks.references import References
 from hora.torch.divided.checks.state_sample import StateSample, with_parameter_remedy
 from hora.torch.divided.checks.unnamed_parameters import UnnamedParameters
 from hora.torch.divided.leaves import Leaf
+from hora.torch.divided.optimizers import (
+    DIVIDED_CALL_REMEDY,
+    ReplicaCheck,
+    statistics_of,
+    wrapped_models,
+)
 from hora.torch.divided.scope import layer_collective
 from hora.torch.operations.gather_scatter import allgather
-from hora.torch.optimizer.backward.passes import all_passes
-from hora.torch.optimizer.backward.running_statistics import statistics_of
-from hora.torch.optimizer.replica_check import DIVIDED_CALL_REMEDY, ReplicaCheck
 from hora.torch.state import broadcast_model_tensors
 from hora.torch_patches.dynamo import never_compile
 
@@ -200,8 +203,8 @@ class ModelState:
 
 def _wrapped_models() -> dict[int, Inventory]:
     """Returns the inventory of each wrapped model, by the number of its optimizer."""
-    wrapped = ((each.reducer, each.model) for each in all_passes() if each.model is not None)
-    return {x.number: _history.inventory_of(dict(y.parts())) for x, y in wrapped if not x.set_id}
+    wrapped = (each for each in wrapped_models() if each.has_all_ranks)
+    return {each.number: _history.inventory_of(dict(each.model.parts())) for each in wrapped}
 
 
 def _in_mode(layers: list[Layer], *, is_training: bool) -> list[Layer]:

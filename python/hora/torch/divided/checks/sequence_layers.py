@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.utils.rnn import PackedSequence
 
 from hora.errors import UsageError
-from hora.torch.optimizer.backward.passes import all_passes
+from hora.torch.divided.optimizers import wrapped_models
 from hora.torch_patches.dynamo import never_compile, on_compile_start
 
 
@@ -33,7 +33,7 @@ class SequenceLayers:
         A global hook would need no models, but makes ``torch.compile`` warn and compile twice.
         """
         self._sizes = sizes
-        wrapped = (each.model for each in all_passes() if each.model is not None)
+        wrapped = (each.model for each in wrapped_models())
         seen: set[nn.Module] = set()
         attention_hooks = stack.enter_context(ExitStack())
         for model in (*models, *(part for each in wrapped for _, part in each.parts())):

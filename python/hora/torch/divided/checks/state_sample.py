@@ -29,8 +29,8 @@ from hora.errors import MismatchError
 from hora.torch.divided.checks import fingerprints
 from hora.torch.divided.checks.equal_values import late_checks
 from hora.torch.divided.checks.inventory import every_nth
+from hora.torch.divided.optimizers import DIVIDED_CALL_REMEDY
 from hora.torch.operations.gather_scatter import allgather
-from hora.torch.optimizer.replica_check import DIVIDED_CALL_REMEDY
 from hora.torch.parts.rows import GatheredRows
 
 _ELEMENTS = 1024  # each call compares this many elements of a tensor, and the next call other ones

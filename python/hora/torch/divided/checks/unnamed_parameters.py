@@ -17,7 +17,7 @@ from hora.torch.divided.checks.state_sample import (
     StateSample,
     with_parameter_remedy,
 )
-from hora.torch.optimizer.replica_check import digest_of
+from hora.torch.divided.optimizers import digest_of
 
 
 class _Group(NamedTuple):

@@ -11,7 +11,8 @@ node therefore has an empty output, its *token*, which the later nodes take as a
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -26,6 +27,8 @@ from hora.torch.parts.results import BatchResults, Select
 from hora.torch.parts.rows import gather_rows
 
 numbers = SequenceCounter()  # of the calls, and of the passes with create_graph=True
+
+PassKey = tuple[int, int]  # the number of the latest call in a pass, and its count of passes
 
 
 class RankWeights(NamedTuple):
@@ -73,20 +76,33 @@ class Pass(PassScope):
     """What the crossings of one backward pass share.
 
     Attributes:
+        roots: The nodes at which the pass starts.
+        accumulates: The pass is one of ``backward()``, and not of ``torch.autograd.grad``.
+        outer: The pass whose node has started this one, as a reentrant checkpoint does.
+        key: Set if the other ranks make the same pass, and this one is the outermost.
         owners: Those whose crossings the pass has reached.
         hidden: The leaves that the passes of reentrant checkpoints inside the calls have reached.
-        reducers: The ``id`` of the reducer of each optimizer that the pass has reached.
+        optimizers: The key of each optimizer that the pass has reached.
         derivatives: With ``create_graph=True``, the owner of the crossings that the pass creates.
         tokens: With ``create_graph=True``, those of the crossings that have run or been created.
     """
 
     def __init__(self) -> None:
         super().__init__()
+        self.roots: list[Any] = []
+        self.accumulates = True
+        self.outer: Pass | None = None
+        self.key: PassKey | None = None
         self.owners: set[Owner] = set()
         self.hidden: list[weakref.ref[torch.Tensor]] = []
-        self.reducers: set[int] = set()
+        self.optimizers: set[int] = set()
         self.derivatives: Owner | None = None
         self.tokens: list[torch.Tensor] = []
+
+    @property
+    def calls(self) -> list[Captured]:
+        """What the calls of the pass have read, in the same order on all ranks."""
+        return [each.captured for each in sorted(self.owners, key=attrgetter("number"))]
 
     def record(
         self, crossing: Crossing, values: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]
@@ -244,6 +260,11 @@ class Entry(Crossing):
                 (whole,) = current.record(crossing, [whole], [] if gradient is None else [gradient])
             results.append(whole)
         return results
+
+
+def owners_of(nodes: Iterable[Any]) -> set[Owner]:
+    """Returns the owners of the crossings among these nodes."""
+    return {each.crossing.owner for each in nodes if hasattr(each, "crossing")}
 
 
 def row_selector(division: Division, dim: int) -> Select:

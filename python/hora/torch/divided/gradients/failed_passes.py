@@ -6,6 +6,7 @@ their errors. They can skip the batch if all were still in the same pass.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from torch import distributed
@@ -13,18 +14,16 @@ from torch import distributed
 from hora import _core, runtime
 from hora._internal.message_text import ranks_text
 from hora.core.interruptions import interrupt, is_interruption, mark_as_from_other_rank
-from hora.errors import HoraError, UsageError, WaitTimeoutError
-from hora.torch.divided import reports
-from hora.torch.divided.gradients.crossings import numbers
+from hora.errors import HoraError, MismatchError, UsageError, WaitTimeoutError
+from hora.torch.divided import optimizers, reports
+from hora.torch.divided.gradients import leaf_gradients
+from hora.torch.divided.gradients.crossings import Captured, Pass, PassKey, numbers, owners_of
 from hora.torch.objects import allgather_object
-from hora.torch.optimizer.backward.passes import reporting_late_error, wait_for_gpu_hooks
-from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.operations.autograd import graph_nodes
 from hora.torch.parts.error_transfer import add_note, describe_error
 
 # The ranks may wait in a collective of another group, such as DDP's, which hora cannot interrupt.
 _OTHER_GROUP_TIMEOUT_S = 30.0
-
-PassKey = tuple[int, int]  # the number of the latest call in the pass, and its count of passes
 
 
 class Failure(NamedTuple):
@@ -75,15 +74,49 @@ def agree_on_failure(error: Exception, key: PassKey | None) -> Failure | None:
     return Failure(late, keeps_gradients=False)
 
 
+def follow_interruption(error: MismatchError) -> Exception:
+    """Returns the error for a divided call that another rank has interrupted. Collective."""
+    failure = agree_on_failure(error, None)
+    _discard_gradients([])
+    return error if failure is None else failure.error
+
+
+def after_error(error: Exception, current: Pass, failure: Failure | None) -> Exception:
+    """Returns the error that the pass raises, and leaves the ranks with equal gradients.
+
+    ``failure`` is set if the ranks have already agreed on the error.
+    """
+    if failure is None and current.outer is None and is_interruption(error):
+        failure = agree_on_failure(error, current.key)
+    if failure is None:
+        return error
+    if not failure.keeps_gradients:
+        leaves = [*leaf_gradients.leaves_of(current.roots), *(each() for each in current.hidden)]
+        _discard_gradients(leaves, current.calls)
+    elif current.accumulates:
+        current.owners |= owners_of(graph_nodes(current.roots))  # a rank may have got further
+        leaf_gradients.average_leaves((), current)
+    return failure.error
+
+
+def _discard_gradients(leaves: Sequence[Any], calls: Sequence[Captured] = ()) -> None:
+    optimizers.discard_gradients()
+    readable = (leaf for each in calls for leaf in each.readable)
+    for leaf in *leaves, *readable, *leaf_gradients.deferred.leaves():
+        if leaf is not None:
+            leaf.grad = None
+    leaf_gradients.deferred.clear()
+
+
 def _exchange(own: Exception | None, key: PassKey | None) -> list[tuple[Any, int, Any]]:
-    wait_for_gpu_hooks()
+    optimizers.wait_for_gpu_hooks()
     text = "" if own is None else f" ({type(own).__name__}: {str(own)[:300]})"
     cause = f"backward() has raised on rank {runtime.rank()}{text}"
     if own is None:
         interrupt("backward() has raised on another rank")
     else:
         try:
-            with reporting_late_error(own):
+            with optimizers.reporting_late_error(own):
                 interrupt(cause, _OTHER_GROUP_TIMEOUT_S if _has_other_groups() else None)
         except WaitTimeoutError:
             _core.abort(f"{cause} while other ranks wait in another process group")
@@ -93,5 +126,5 @@ def _exchange(own: Exception | None, key: PassKey | None) -> list[tuple[Any, int
 
 
 def _has_other_groups() -> bool:
-    has_subset = GradientReducer.hooked_parameters() != GradientReducer.hooked_parameters(set_id=0)
+    has_subset = optimizers.hooked_parameters() != optimizers.hooked_parameters(of_all_ranks=True)
     return has_subset or (distributed.is_available() and distributed.is_initialized())

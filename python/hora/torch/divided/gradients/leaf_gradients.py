@@ -8,26 +8,25 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import nn
 
 from hora import runtime
 from hora.core.ops import ReduceOp, reset_count
-from hora.errors import UsageError
+from hora.errors import StallError, UsageError
+from hora.torch.divided import optimizers, reports
 from hora.torch.divided.balancing.speeds import end_lap
 from hora.torch.divided.gradients.crossings import Captured, Pass, as_shared
 from hora.torch.divided.gradients.leaf_matching import Match, match_leaves
+from hora.torch.operations.autograd import graph_nodes
 from hora.torch.operations.handle import wait_all
 from hora.torch.operations.submission import start_group_in_place
 from hora.torch.operations.tensors import PLAIN_TYPES
 from hora.torch.operations.validation import ALLREDUCE, Options
-from hora.torch.optimizer.backward.passes import all_passes
-from hora.torch.optimizer.no_sync import is_in_no_sync
-from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch_patches.dynamo import never_compile
 from hora.torch_patches.optimizer_steps import patch_steps
 
@@ -38,20 +37,13 @@ def without_optimizer(
     """Returns the leaves that no optimizer of hora reduces over all ranks.
 
     An optimizer also reduces the other parameters of its model, if the pass reaches it. ``reached``
-    has the ``id`` of each such reducer. By default, it is those that hold one of ``leaves``.
+    has the key of each such optimizer. By default, it is those that hold one of ``leaves``.
     """
-    hooked = GradientReducer.hooked_parameters(set_id=0)
+    hooked = optimizers.hooked_parameters(of_all_ranks=True)
     if hooked.issuperset(map(id, leaves)):
         return []
     unheld = {id(each): each for each in leaves}
-    ids = set(unheld)
-    for each in all_passes():
-        others, reducer = each.extra.other_parameters, each.reducer
-        if not others or reducer.set_id or reducer.is_suspended:
-            continue
-        holds = not ids.isdisjoint(map(id, reducer.parameters))
-        if holds if reached is None else id(reducer) in reached:
-            hooked.update(map(id, others.values()))
+    hooked |= optimizers.other_parameters(unheld, reached)
     return [leaf for key, leaf in unheld.items() if key not in hooked and not _is_sharded(leaf)]
 
 
@@ -110,7 +102,7 @@ class PendingLeaves:
         """Raises if the optimizer has used a gradient whose average is still due."""
         if self.is_due and hasattr(optimizer, "param_groups"):
             ids = set(map(id, self.leaves()))
-            if without_optimizer([x for x in parameters_of(optimizer) if id(x) in ids]):
+            if without_optimizer([x for x in optimizers.parameters_of(optimizer) if id(x) in ids]):
                 raise UsageError(
                     f"data_parallel: this {type(optimizer).__name__} has stepped on gradients that "
                     "cover only this rank's rows, because the latest backward() ran inside "
@@ -121,17 +113,61 @@ class PendingLeaves:
 deferred = PendingLeaves()
 
 
-def end_pass(calls: Sequence[Captured], leaves: Sequence[torch.Tensor], current: Pass) -> None:
+def average_leaves(inputs: Sequence[Any], current: Pass) -> None:
+    """Ends an outermost pass. ``inputs`` is the argument of ``backward()``. Collective."""
+    leaves = [leaf for each in current.calls for leaf in each.leaves]
+    leaves += (leaf for each in current.hidden if (leaf := each()) is not None)
+    if inputs:
+        requested = {id(getattr(getattr(x, "node", None), "variable", x)) for x in inputs}
+        leaves = [each for each in leaves if id(each) in requested]
+    unreduced = without_optimizer(leaves, current.optimizers)
+    if unreduced or deferred.is_due or any(x.captured.has_unreduced for x in current.owners):
+        with naming_the_remedy():
+            _end_pass(current.calls, unreduced, current)
+
+
+def hidden_leaves(roots: list[Any]) -> list[torch.Tensor]:
+    """Returns the leaves of a checkpoint's own pass, except for those that replace its inputs."""
+    node: Any = torch._C._current_autograd_node()
+    inputs = [x._input_metadata[i] for x, i in node.next_functions if x is not None]
+    shapes = [tuple(each.shape) for each in inputs if not each.is_nested_tensor]
+    parameters, plain = [], defaultdict(list)
+    for leaf in leaves_of(roots):
+        if isinstance(leaf, nn.Parameter):
+            parameters.append(leaf)
+        elif not leaf.is_nested:
+            plain[tuple(leaf.shape)].append(leaf)
+    surplus = (each for shape, each in plain.items() if len(each) > shapes.count(shape))
+    return [*parameters, *(leaf for each in surplus for leaf in each)]
+
+
+def leaves_of(roots: list[Any]) -> list[torch.Tensor]:
+    """Returns the leaves of a graph, except for tokens."""
+    leaves = (getattr(each, "variable", None) for each in graph_nodes(roots))
+    return [each for each in leaves if each is not None and each.numel()]
+
+
+@contextmanager
+def naming_the_remedy() -> Iterator[None]:
+    """Returns a context for the collectives that a script may start on some ranks only."""
+    try:
+        yield
+    except StallError as error:
+        message = f"{error} {reports.GRADIENT_REMEDY}"
+        raise StallError(message, reason=error.reason, ranks=error.ranks) from None
+
+
+def _end_pass(calls: Sequence[Captured], leaves: Sequence[torch.Tensor], current: Pass) -> None:
     """Averages the leaves of this pass and of the deferred ones, except inside ``no_sync()``."""
     deferred.add(calls, leaves)
     if not deferred.is_due:
         return
     models = (x for each in calls for x in each.ddp_models)
-    if is_in_no_sync() or not all(each.require_backward_grad_sync for each in models):
+    if optimizers.is_in_no_sync() or not all(each.require_backward_grad_sync for each in models):
         patch_steps(_after_step)
     else:
         deferred.average(current)
-        if not GradientReducer.hooked_parameters(set_id=0):
+        if not optimizers.hooked_parameters(of_all_ranks=True):
             end_lap()
 
 
@@ -148,7 +184,7 @@ def _after_step(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _reject_partial_optimizers(matches: Sequence[Match]) -> None:
-    if not GradientReducer.hooked_parameters().isdisjoint(id(each.leaf) for each in matches):
+    if not optimizers.hooked_parameters().isdisjoint(id(each.leaf) for each in matches):
         raise UsageError(
             f"data_parallel: the call divides its rows among all {runtime.size()} ranks, but the "
             "optimizer of its parameters averages over a smaller process set. Remove process_set "
@@ -181,7 +217,7 @@ def _operand(leaf: torch.Tensor) -> torch.Tensor:
     """Returns the gradient as a dense tensor that an allreduce may overwrite."""
     gradient = leaf.grad
     if gradient is None:
-        return torch.zeros_like(leaf, dtype=gradient_dtype(leaf))
+        return torch.zeros_like(leaf, dtype=optimizers.gradient_dtype(leaf))
     if gradient.is_sparse:
         return gradient.detach().to_dense()
     return gradient.detach().clone() if gradient.requires_grad else gradient

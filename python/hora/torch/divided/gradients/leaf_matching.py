@@ -22,10 +22,10 @@ from torch.nn.parameter import is_lazy
 from hora import runtime
 from hora._internal.message_text import ranks_text
 from hora.errors import MismatchError
+from hora.torch.divided import optimizers
 from hora.torch.divided.checks.fingerprints import fingerprints_of
 from hora.torch.objects import allgather_object
 from hora.torch.operations.checksums import checksum
-from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 _NAME = "data_parallel.leaves"
 _RANK_OFFSET = 1e9  # exceeds every fingerprint of floating-point numbers
@@ -131,7 +131,7 @@ def _with_unused_twins(unnamed: tuple[int, ...], listed: frozenset[int]) -> froz
     Constant tensors do not count, because most models have several equal ones.
     """
     found = {id(x): x for x in gc.get_objects() if type(x) is nn.Parameter and x.requires_grad}
-    identified = {*unnamed, *listed, *GradientReducer.hooked_parameters()}
+    identified = {*unnamed, *listed, *optimizers.hooked_parameters()}
     unused = {_key_of(each) for key, each in found.items() if key not in identified}
     candidates = (found[key] for key in unnamed if key in found) if unused else ()
     return frozenset(id(x) for x in candidates if _key_of(x) in unused and _varies(x))

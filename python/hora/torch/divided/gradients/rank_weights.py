@@ -13,15 +13,16 @@ from typing import Any
 
 from hora.errors import UsageError
 from hora.process_sets import global_process_set
+from hora.torch.divided import optimizers
 from hora.torch.divided.gradients.crossings import Captured, RankWeights
 from hora.torch.operations.autograd import graph_nodes
-from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
-from hora.torch.optimizer.replica_check import allreduce_max
 
 
 def current_rank_weights() -> RankWeights:
     """Returns the state of this rank's optimizers."""
-    return RankWeights(bool(_weighted()), _has_wrapped_loader(), TrackedParameters.weights_set)
+    return RankWeights(
+        bool(optimizers.rank_weights()), optimizers.has_wrapped_loader(), optimizers.weights_set()
+    )
 
 
 def check_rank_weights(roots: Sequence[Any], calls: Sequence[Captured], accumulates: bool) -> None:
@@ -31,7 +32,7 @@ def check_rank_weights(roots: Sequence[Any], calls: Sequence[Captured], accumula
     """
     at_call = calls[-1].rank_weights
     had_weights = at_call.has_weight and (accumulates or at_call.has_loader)
-    if not had_weights and at_call.weights_set == TrackedParameters.weights_set:
+    if not had_weights and at_call.weights_set == optimizers.weights_set():
         return
     if not _reaches_unequal_weights(roots, calls, accumulates):
         return
@@ -48,19 +49,13 @@ def check_rank_weights(roots: Sequence[Any], calls: Sequence[Captured], accumula
 def _reaches_unequal_weights(
     roots: Sequence[Any], calls: Sequence[Captured], accumulates: bool
 ) -> bool:
-    weighted = _weighted() if accumulates or _has_wrapped_loader() else []
-    held = {id(parameter) for each in weighted for parameter in each.parameters}
+    weighted = optimizers.rank_weights() if accumulates or optimizers.has_wrapped_loader() else []
+    held = {id(parameter) for _, each in weighted for parameter in each}
     reached = (id(getattr(each, "variable", None)) for each in graph_nodes(roots))
-    digest = zlib.crc32(repr(sorted({each.weight or 0.0 for each in weighted})).encode())
+    digest = zlib.crc32(repr(sorted({weight or 0.0 for weight, _ in weighted})).encode())
     has_hidden_leaves = any(each.has_checkpoint for each in calls)
     own = [has_hidden_leaves or not held.isdisjoint(reached), digest, -digest]
-    is_reached, largest, smallest = allreduce_max(own, global_process_set, "data_parallel.weights")
+    is_reached, largest, smallest = optimizers.allreduce_max(
+        own, global_process_set, "data_parallel.weights"
+    )
     return bool(is_reached) and largest != -smallest
-
-
-def _weighted() -> list[TrackedParameters]:
-    return [x for x in TrackedParameters.instances if x.weight is not None and not x.set_id]
-
-
-def _has_wrapped_loader() -> bool:
-    return any(each.has_loader for each in TrackedParameters.instances)

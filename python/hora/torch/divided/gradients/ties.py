@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 import torch
 
+from hora.torch.divided import optimizers
 from hora.torch.divided.gradients.crossings import Crossing, Exit
 from hora.torch.divided.gradients.reach import HAS_GRAD, PARAMETER, bit_of
 from hora.torch.objects import allgather_object
 from hora.torch.operations.autograd import graph_nodes
-from hora.torch.optimizer.backward.passes import all_passes
 
 _BITS_PER_NUMBER = 48  # float64 represents them exactly
 
@@ -93,11 +93,7 @@ def parameter_token(name: str, sources: Sequence[torch.Tensor]) -> list[torch.Te
 
     With it, the backward pass of a rank whose result is a constant also takes part in the average.
     """
-    held = {
-        (each.reducer.number, index): parameter
-        for each in all_passes()
-        for index, parameter in enumerate(each.reducer.parameters)
-    }
+    held = optimizers.held_parameters()
     keys = {id(parameter): (parameter.numel(), *key) for key, parameter in held.items()}
     nodes = graph_nodes(each.grad_fn for each in sources if each.grad_fn is not None)
     reached = [keys.get(id(getattr(node, "variable", None))) for node in nodes]
