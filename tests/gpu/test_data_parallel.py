@@ -125,6 +125,36 @@ def test_mask_gives_each_rank_one_piece_by_default(hvd):
         assert (max(hvd.allgather_object(len(shapes))) == 1) == (pieces is None)
 
 
+@pytest.mark.ranks(1)
+def test_mask_gives_batches_of_one_shape_few_shapes_in_one_piece(hvd):
+    @hvd.data_parallel(mask="mask")
+    def call(mask):
+        shapes.append(tuple(mask.shape))
+        return mask.sum(1)
+
+    shapes, rows = [], 16 * hvd.size()
+    generator = torch.Generator().manual_seed(0)
+    batches = torch.empty(40, rows).log_normal_(4, 0.7, generator=generator).clamp(1, 250).long()
+    for lengths in batches:
+        assert torch.equal(call((torch.arange(250) < lengths[:, None]).cuda()).cpu(), lengths)
+    assert len(shapes) == len(batches)
+    if hvd.size() == 1:
+        assert set(shapes) == {(rows, 250)}
+    else:
+        assert len(set(shapes)) <= 10
+        assert sum(size * width for size, width in shapes) < 0.7 * len(batches) * 16 * 250
+
+
+@pytest.mark.parametrize("shares", [None, "unequal"])
+def test_mask_with_little_padding_keeps_the_shapes_of_a_call_without_it(hvd, shares):
+    shares, shapes = shares and [7] + [6] * (hvd.size() - 1), []
+    mask = (torch.arange(250) < 250 - torch.arange(13 * hvd.size())[:, None] % 20).cuda()
+    mask[-1, 9:] = False
+    for options in {}, {"mask": "mask"}:
+        hvd.data_parallel(lambda mask: shapes.append(mask.shape), shares=shares, **options)(mask)
+    assert shapes[1:] == shapes[:1]
+
+
 def test_different_arguments_and_buffers_raise_in_the_next_call(hvd):
     hvd.data_parallel(torch.sin)(torch.arange(8.0).roll(hvd.rank()).cuda())
     with pytest.raises(hvd.MismatchError, match=r"argument args\[0\] .* in an earlier call"):

@@ -15,7 +15,12 @@ from hora.errors import HoraError, MismatchError, UsageError
 from hora.process_sets import global_process_set
 from hora.torch.divided import reports
 from hora.torch.divided.arguments.arguments import Arguments
-from hora.torch.divided.balancing.division import Division, divide_by_count, divide_by_length
+from hora.torch.divided.balancing.division import (
+    Division,
+    divide_by_count,
+    divide_by_length,
+    divide_into_few_shapes,
+)
 from hora.torch.divided.balancing.speeds import NO_REPORT, Speeds, current_speeds
 from hora.torch.divided.call_counts import call_counts
 from hora.torch.divided.checks.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
@@ -323,11 +328,12 @@ class Call:
         masks = arguments.read_masks(total).masks
         if not masks:
             division = divide_by_count(total, self._rank, self._ranks, shares)
-        else:
-            pieces = options.pieces or (1 if device.type == "cuda" else None)
+        elif device.type == "cuda":
             shares = shares or [1.0] * self._ranks
-            may_split = options.may_have_pieces
-            division = divide_by_length(masks, self._rank, shares, pieces, may_split=may_split)
+            division = divide_into_few_shapes(masks, self._rank, shares, options.pieces or 1)
+        else:
+            shares = shares or [1.0] * self._ranks
+            division = divide_by_length(masks, self._rank, shares, options.pieces)
         if self._speeds is not None:
             self._speeds.add_load(division.load)
         return division

@@ -11,6 +11,7 @@ elementwise operations that IEEE 754 defines exactly.
 from __future__ import annotations
 
 import heapq
+import itertools
 import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -59,6 +60,25 @@ def divide_by_cost(
     by_rank = sorted(zip(ranks, parts, strict=True), key=lambda each: each[0])
     order = np.concatenate([piece for _, part in by_rank for piece in part])
     return order.tolist(), [(rank, len(piece)) for rank, part in by_rank for piece in part]
+
+
+def divide_blocks(
+    lengths: Sequence[list[int]],
+    strides: Sequence[int],
+    shares: Sequence[float],
+    pieces: int | None,
+    block_size: int,
+) -> tuple[list[int], list[tuple[int, int]]]:
+    """Returns the result of ``divide_by_cost``, but keeps blocks of similar rows together."""
+    table = np.array(lengths, np.int64)
+    rows = (-(table // np.array(strides)[:, None]).sum(0)).argsort(kind="stable")
+    starts = range(0, len(rows), block_size)
+    longest = np.maximum.reduceat(table[:, rows], starts, axis=1)
+    order, runs = divide_by_cost(longest.tolist(), strides, shares, pieces)
+    blocks = [rows[starts[each] : starts[each] + block_size] for each in order]
+    sizes = map(len, blocks)
+    runs = [(rank, sum(itertools.islice(sizes, count))) for rank, count in runs]
+    return np.concatenate(blocks).tolist(), runs
 
 
 class _Side(NamedTuple):

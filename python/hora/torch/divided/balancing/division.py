@@ -9,9 +9,13 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
-from hora.torch.divided.balancing.costs import divide_by_cost, piece_cost
+from hora.torch.divided.balancing.costs import divide_blocks, divide_by_cost, piece_cost
 from hora.torch.divided.balancing.padding import Mask
 from hora.torch.parts.part import Part, equal_sizes, part_of
+
+# On a GPU, a mask has at most this many widths, and an equal part has this many blocks of rows.
+_WIDTHS = 8
+_BLOCKS_PER_RANK = 4
 
 
 class Piece(NamedTuple):
@@ -80,33 +84,84 @@ def divide_by_count(total: int, rank: int, ranks: int, shares: Sequence[float] |
 
 
 def divide_by_length(
-    masks: Sequence[Mask],
-    rank: int,
-    shares: Sequence[float],
-    pieces: int | None,
-    *,
-    may_split: bool,
+    masks: Sequence[Mask], rank: int, shares: Sequence[float], pieces: int | None
 ) -> Division:
     """Returns parts of proportional cost, each with at most ``pieces`` pieces of similar lengths.
 
-    With ``may_split``, the only rank of a job gets two pieces if it has padding to remove.
+    Unless ``pieces`` is 1, the only rank of a job gets two pieces if it has padding to remove.
     """
     strides = [each.stride for each in masks]
     order, runs = divide_by_cost([each.lengths for each in masks], strides, shares, pieces)
-    widths = [_widths(each, order, runs) for each in masks]
+    all_pieces = _with_widths(masks, [1] * len(masks), order, runs, may_split=pieces != 1)
+    return _own_division(order, all_pieces, rank, len(shares), strides)
+
+
+def divide_into_few_shapes(
+    masks: Sequence[Mask], rank: int, shares: Sequence[float], pieces: int
+) -> Division:
+    """Returns a division like ``divide_by_length``, whose pieces have few shapes over all batches.
+
+    On a GPU, a new shape may take a second, in which cuDNN builds a plan for attention or selects a
+    convolution. The division is that by count, with all padding, unless another one costs less.
+    """
+    total, strides = len(masks[0].lengths), [each.stride for each in masks]
+    sizes = _proportional(total, shares)
+    widths = tuple(each.width for each in masks)
+    order = list(range(total))
+    best = [_RankPiece(owner, size, widths) for owner, size in enumerate(sizes) if size]
+    units = [max(1, (1 << (each - 1).bit_length()) // _WIDTHS) for each in widths]
+    if any(_round_up(min(x.lengths), unit) < x.width for x, unit in zip(masks, units, strict=True)):
+        rounded = [
+            mask._replace(lengths=[min(_round_up(x, unit), mask.width) for x in mask.lengths])
+            for mask, unit in zip(masks, units, strict=True)
+        ]
+        block = max(1, total // (_BLOCKS_PER_RANK * len(shares)))
+        by_length, runs = divide_blocks(
+            [x.lengths for x in rounded], strides, shares, pieces, block
+        )
+        trimmed = _with_widths(rounded, units, by_length, runs, may_split=pieces != 1)
+        if _largest_load(trimmed, strides, shares) < _largest_load(best, strides, shares):
+            order, best = by_length, trimmed
+    return _own_division(order, best, rank, len(shares), strides)
+
+
+class _RankPiece(NamedTuple):
+    """A piece of any rank."""
+
+    rank: int
+    size: int
+    widths: tuple[int, ...]
+
+
+def _with_widths(
+    masks: Sequence[Mask],
+    units: Sequence[int],
+    order: Sequence[int],
+    runs: Sequence[tuple[int, int]],
+    *,
+    may_split: bool,
+) -> list[_RankPiece]:
+    """Returns the pieces for a result of ``divide_by_cost``, with a unit of width for each mask."""
+    widths = [_widths(x, unit, order, runs) for x, unit in zip(masks, units, strict=True)]
     if may_split and len(runs) == 1 < len(order) and any(map(_hides_padding, masks, widths)):
         runs, widths = [(runs[0][0], 1), (runs[0][0], len(order) - 1)], [x * 2 for x in widths]
-    for mask, each in zip(masks, widths, strict=True):
+    for mask, unit, each in zip(masks, units, widths, strict=True):
         if _hides_padding(mask, each):
-            wider = min(each) + mask.stride if len(runs) > 1 else mask.width
+            wider = _round_up(min(each) + mask.stride, unit) if len(runs) > 1 else mask.width
             each[each.index(max(each))] = min(wider, mask.width)
-    sizes = [0] * len(shares)
+    return [_RankPiece(*run, x) for run, x in zip(runs, zip(*widths, strict=True), strict=True)]
+
+
+def _own_division(
+    order: list[int], pieces: Sequence[_RankPiece], rank: int, ranks: int, strides: Sequence[int]
+) -> Division:
+    sizes = [0] * ranks
     own = []
-    for (owner, size), piece_widths in zip(runs, zip(*widths, strict=True), strict=True):
+    for owner, size, widths in pieces:
         if owner == rank:
-            own.append(Piece(sizes[rank], size, piece_widths))
+            own.append(Piece(sizes[rank], size, widths))
         sizes[owner] += size
-    own = own or [Piece(0, 1, tuple(each[0] for each in widths))]
+    own = own or [Piece(0, 1, pieces[0].widths)]
     if order == list(range(len(order))):
         return Division(part_of(range(len(order)), sizes, rank), sizes, own, None, strides)
     part = part_of(order, sizes, rank)
@@ -114,11 +169,26 @@ def divide_by_length(
     return Division(part, sizes, own, order, strides)
 
 
-def _widths(mask: Mask, order: Sequence[int], runs: Sequence[tuple[int, int]]) -> list[int]:
+def _largest_load(
+    pieces: Sequence[_RankPiece], strides: Sequence[int], shares: Sequence[float]
+) -> float:
+    costs = [0.0] * len(shares)
+    for rank, size, widths in pieces:
+        costs[rank] += piece_cost(size, widths, strides)
+    return max(cost / share for cost, share in zip(costs, shares, strict=True))
+
+
+def _widths(
+    mask: Mask, unit: int, order: Sequence[int], runs: Sequence[tuple[int, int]]
+) -> list[int]:
     """Returns each piece's width. Two positions remain, because a model may drop one."""
-    least = min(2 * mask.stride, mask.width)
+    least = min(_round_up(2 * mask.stride, unit), mask.width)
     lengths = map(mask.lengths.__getitem__, order)
     return [max(least, *itertools.islice(lengths, size)) for _, size in runs]
+
+
+def _round_up(number: int, unit: int) -> int:
+    return -(-number // unit) * unit
 
 
 def _hides_padding(mask: Mask, widths: Sequence[int]) -> bool:
