@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 
 import pytest
 import torch
 from support.training import divided_programs
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 pytestmark = pytest.mark.ranks(2)
@@ -61,8 +63,7 @@ def test_step_waits_only_for_a_mask(hvd, simulator, options, reads):
 
     mask = (torch.arange(9) < torch.tensor([2, 9, 4, 1, 7])[:, None]).cuda()
     inputs = torch.ones(5, 1, device="cuda", requires_grad=True)
-    waits = reads * count_waits(simulator, mask.tolist)
-    assert [count_waits(simulator, step, mask, inputs) for _ in range(5)][2:] == [waits] * 3
+    assert [count_waits(simulator, step, mask, inputs) for _ in range(5)][2:] == [reads] * 3
     next_call(hvd)
 
 
@@ -75,8 +76,47 @@ def test_several_masks_and_their_labels_need_one_wait(hvd, simulator):
         padded=[["ids"], ["labels"]],
     )
     waits = [count_waits(simulator, call, mask, mask.long(), labels) for _ in range(5)]
-    assert waits[2:] == [count_waits(simulator, mask.tolist)] * 3
+    assert waits[2:] == [1] * 3
     next_call(hvd)
+
+
+@pytest.mark.ranks(1)
+def test_reading_a_small_mask_launches_no_kernel_and_one_rank_reads_none(hvd, simulator):
+    def work(**options):
+        call = hvd.data_parallel(lambda mask, ids: ids.sum(1), **options)
+        call(mask, ids)
+        call(mask, ids)
+        with Kernels() as kernels:
+            waits = count_waits(simulator, call, mask, ids)
+        return kernels.names, waits
+
+    class Kernels(TorchDispatchMode):
+        def __init__(self):
+            super().__init__()
+            self.names = Counter()
+
+        def __torch_dispatch__(self, operator, _types, args=(), kwargs=None):
+            result = operator(*args, **(kwargs or {}))
+            if getattr(result, "is_cuda", False) and not operator.is_view:
+                self.names[operator] += 1
+            return result
+
+    ids = torch.ones(8, 16, dtype=torch.int64, device="cuda")
+    mask = ids != 0
+    kernels, waits = work(mask="mask", padded=["ids"])
+    assert waits == (hvd.size() > 1)
+    if hvd.size() > 1:
+        assert kernels == work()[0]
+    next_call(hvd)
+
+
+def test_large_mask_and_labels_are_checked_like_small_ones(hvd):
+    lengths = torch.tensor([2, 9000, 4000, 1, 7, 30, 300, 50])
+    mask = (torch.arange(10_000) < lengths[:, None]).long().cuda()
+    call = hvd.data_parallel(lambda mask, labels: mask.sum(1), mask="mask", padded=["labels"])
+    assert torch.equal(call(mask, mask * 101 - 100).cpu(), lengths)
+    with pytest.raises(hvd.UsageError, match="data_parallel: labels has both -100 and other"):
+        call(mask, mask.flip(0) * 101 - 100)
 
 
 def test_cut_labels_raise_at_once_or_without_a_mask_on_the_gpu_in_the_next_call(hvd):

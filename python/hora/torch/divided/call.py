@@ -325,7 +325,8 @@ class Call:
         if device.type == "cpu" and (chosen := _core.chosen_device()) is not None:
             device = torch.device("cuda", chosen)
         shares = self._shares(device)
-        masks = arguments.read_masks(total).masks
+        is_one_piece = device.type == "cuda" and self._ranks == (options.pieces or 1) == 1
+        masks = arguments.read_masks(total, keeps_padding=is_one_piece).masks
         if not masks:
             division = divide_by_count(total, self._rank, self._ranks, shares)
         elif device.type == "cuda":

@@ -135,12 +135,14 @@ def data_parallel(
         out_dims: The same for the results. A result with None must be equal on all ranks.
         mask: The name of the argument that is nonzero for real positions, or a function of the
             arguments that returns such a mask of shape ``[rows, positions]`` or the rows' lengths.
+            In a shape of attention, such as ``[rows, 1, 1, positions]``, the positions are last.
             It states that padding does not change a row's result. hora then sorts the rows by
             length, removes surplus padding on the right, and gives the ranks equal costs. A list
             gives several masks, as for a source and a target. ``padded`` and ``padded_results``
             then have one item for each mask, and a row's cost is the sum over the masks.
         padded: The names of the other arguments with one value per position. The positions are
-            the first dimension besides the rows. A dict gives another dimension for each name.
+            the first dimension besides the rows. A dict gives other dimensions for each name,
+            as in ``{"features": 2, "causal": (2, 3)}``.
         padded_results: The same for the results, which are padded again with zeros. A tuple's items
             have their index as a name, and True names all results. A result may have one position
             less than the mask. ``{"logits": {"dim": 1, "fill": -math.inf}}`` gives a dimension, a

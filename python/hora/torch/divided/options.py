@@ -148,6 +148,14 @@ def positions_of(names: Names | bool, path: Path, row_dim: int) -> Positions | N
     return None
 
 
+def padded_dims(padded: Names, path: Path, row_dim: int) -> Sequence[int]:
+    """Returns the dimensions of an argument's positions, which are none unless it is named."""
+    if (positions := positions_of(padded, path, row_dim)) is None:
+        return ()
+    dims: Any = positions.dim
+    return dims if isinstance(dims, Sequence) else (dims,)
+
+
 class Signature(NamedTuple):
     """The names of a function's parameters."""
 
@@ -191,8 +199,8 @@ def _check_mask(mask: MaskOptions) -> None:
     index = mask.option.removeprefix("mask")
     if not (isinstance(mask.source, str) or callable(mask.source)):
         raise _invalid(mask.option, mask.source, "the name of an argument, or a function of them")
-    if not _are_names(mask.padded, _is_dim):
-        expected = "a list of names, or a dict with the dimension of the positions for each name"
+    if not _are_names(mask.padded, _are_dims):
+        expected = "a list of names, or a dict with the dimensions of the positions for each name"
         raise _invalid(f"padded{index}", mask.padded, expected + _LIST_OF_MASKS)
     results = mask.padded_results
     if not (isinstance(results, bool) or _are_names(results, _is_result_item)):
@@ -218,6 +226,12 @@ def _are_names(names: object, is_item: Callable[[Any], bool]) -> bool:
 
 def _is_dim(item: object) -> bool:
     return item is None or isinstance(item, numbers.Integral)
+
+
+def _are_dims(item: object) -> bool:
+    if isinstance(item, (list, tuple)):
+        return bool(item) and all(map(_is_int, item))
+    return _is_dim(item)
 
 
 def _is_result_item(item: object) -> bool:

@@ -129,6 +129,28 @@ def test_list_that_follows_the_number_of_rows_raises_once_it_is_long(hvd):
         call(torch.ones(5), LENGTHS[:5], reads=True)
 
 
+@pytest.mark.filterwarnings("ignore:flex_attention called without")
+def test_block_mask_for_several_rows_raises_and_its_remedies_are_exact(hvd):
+    from torch.nn.attention.flex_attention import create_block_mask, flex_attention
+
+    def attend(x, block_mask):
+        return flex_attention(x, x, x, block_mask=block_mask)
+
+    def mask_of(windows):
+        def is_near(row, _head, query, key):
+            return (query - key).abs() < windows[row]
+
+        return create_block_mask(is_near, len(windows), None, 16, 16, device="cpu")
+
+    x, windows = torch.randn(4, 1, 16, 4), torch.tensor([1, 5, 2, 9])
+    with pytest.raises(hvd.UsageError, match=r"block_mask is .*BlockMask.*inside.*B=None"):
+        hvd.data_parallel(attend)(x, mask_of(windows))
+    inside = hvd.data_parallel(lambda x, windows: attend(x, mask_of(windows)))
+    shared = create_block_mask(lambda _, __, i, j: i >= j, None, None, 16, 16, device="cpu")
+    torch.testing.assert_close(inside(x, windows), attend(x, mask_of(windows)))
+    torch.testing.assert_close(hvd.data_parallel(attend)(x, shared), attend(x, shared))
+
+
 # --- layers that take the time first --------------------------------------------------------------
 
 

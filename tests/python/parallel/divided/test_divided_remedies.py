@@ -434,7 +434,7 @@ def pooled(frames, mask):
         ("Name those that are", {"mask": lambda _, mask: mask}),
         ("Pass one of these names", {"mask": "attention_mask"}),
         ("give its dimension, as in padded={'frames': 2}", {"mask": "mask", "padded": ["frames"]}),
-        ("a mask has the shape", {"mask": "frames"}),
+        ("a mask has the shape", {"mask": lambda x, _: x[:, 0, 0], "padded": {"frames": 2}}),
         ("Count the lengths", {"mask": lambda *_: LENGTHS * 2, "padded": {"frames": 2}}),
         ("function as mask", {"mask": "mask", "in_dims": (0, None)}),
         ("Add each argument with one value per position to padded", {"mask": "mask"}),

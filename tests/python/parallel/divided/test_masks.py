@@ -90,7 +90,7 @@ def test_only_padding_that_stays_gets_a_warning(hvd):
     [
         (torch.clone, {"padded": ["labels"]}),
         (torch.Tensor.numpy, {"padded": ["labels"]}),
-        (torch.Tensor.float, {"padded": ["labels"]}),
+        (torch.Tensor.int, {"padded": ["labels"]}),
         (torch.t, {"padded": ["labels"], "in_dims": {"labels": 1}}),
         (lambda x: torch.stack([x, x], 1), {"padded": {"labels": 2}}),
     ],
@@ -128,6 +128,72 @@ def test_positions_and_labels_that_are_padded_with_zeros_keep_working(hvd):
     batch = MASK, POSITIONS.expand_as(MASK), labels, pixels
     call = hvd.data_parallel(function, mask="mask", padded=["position_ids", "labels", "pixels"])
     assert torch.equal(call(*batch), function(*batch))
+
+
+@pytest.mark.parametrize("convert", [torch.clone, torch.Tensor.numpy])
+def test_floats_with_a_floor_of_minus_100_are_not_labels(hvd, convert):
+    def function(mask, decibels):
+        return (torch.as_tensor(decibels) * mask).sum(1)
+
+    decibels = torch.where(LENGTHS[:, None] + 2 > POSITIONS, -20.0, -100.0)
+    call = hvd.data_parallel(function, mask="mask", padded=["decibels"])
+    torch.testing.assert_close(call(MASK, convert(decibels)), function(MASK, decibels))
+
+
+# --- the shapes of attention ---------------------------------------------------------------------
+
+KEYS = MASK[:, None, None]
+CAUSAL = KEYS & (POSITIONS[:, None] >= POSITIONS)
+
+
+def attend(x, allowed):
+    """Returns the first position's result of attention with one head."""
+    attend.widths.append(x.shape[1])
+    allowed = allowed if allowed.ndim == 4 else allowed[:, None]
+    return nn.functional.scaled_dot_product_attention(*[x[:, None]] * 3, allowed)[:, 0, 0]
+
+
+def check_attention(hvd, function, allowed, **options):
+    attend.widths, x = [], torch.randn(8, 100, 4, dtype=torch.float64, requires_grad=True)
+    results = hvd.data_parallel(function, **options)(x, allowed), function(x, allowed)
+    torch.testing.assert_close(*([y, torch.autograd.grad(y.sin().sum(), x)] for y in results))
+    assert max(attend.widths[:-1]) <= max(LENGTHS) + 1
+
+
+@pytest.mark.parametrize(
+    ("allowed", "options"),
+    [
+        (KEYS, {"mask": "allowed", "padded": ["x"]}),
+        (KEYS.float(), {"mask": "allowed", "padded": ["x"]}),
+        (KEYS[:, 0].long(), {"mask": "allowed", "padded": ["x"]}),
+        (CAUSAL, {"mask": "allowed", "padded": {"x": 1, "allowed": 2}}),
+        (CAUSAL[:, 0].float(), {"mask": "allowed", "padded": {"x": 1, "allowed": [1, 2]}}),
+        (CAUSAL, {"mask": lambda *_: LENGTHS, "padded": {"x": 1, "allowed": (-2, -1)}}),
+    ],
+)
+def test_mask_in_a_shape_of_attention_removes_the_padding(hvd, allowed, options):
+    check_attention(hvd, lambda x, allowed: attend(x, allowed.bool()), allowed, **options)
+
+
+def test_additive_mask_raises_and_its_conversion_is_exact(hvd):
+    def function(x, bias):
+        return attend(x, bias)
+
+    bias = torch.where(KEYS, 0, -math.inf).double()
+    with pytest.raises(hvd.UsageError, match=r"bias has negative values.*bias == 0"):
+        check_attention(hvd, function, bias.flip(-1), mask="bias", padded=["x"])
+    check_attention(
+        hvd, function, bias, mask=lambda x, bias: bias == 0, padded={"x": 1, "bias": -1}
+    )
+
+
+@pytest.mark.parametrize(
+    ("dims", "message"),
+    [((1, 3), "in dimension 1 the 100 positions"), ((), "dimensions of the positions")],
+)
+def test_each_padded_dimension_must_have_the_positions(hvd, dims, message):
+    with pytest.raises(hvd.UsageError, match=message):
+        hvd.data_parallel(lambda mask, x: None, mask="mask", padded={"x": dims})(MASK, CAUSAL)
 
 
 # --- padded results ------------------------------------------------------------------------------

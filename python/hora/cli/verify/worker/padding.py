@@ -62,7 +62,7 @@ def without_cut_data(leaf: Leaf, mask: Mask, width: int) -> Leaf | None:
         return None
     assert leaf.dim is not None
     result = tensor.detach().clone()
-    values = result.movedim((leaf.dim, mask.position_dims[leaf.path]), (0, 1))
+    values = result.movedim((leaf.dim, mask.position_dims[leaf.path][-1]), (0, 1))
     lengths = torch.tensor(mask.lengths, device=values.device)
     beyond = torch.arange(mask.width, device=values.device) >= lengths[:, None]
     if not (values != values[lengths.argmin()])[beyond].any():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -12,7 +13,7 @@ from torch.nn.utils.rnn import PackedSequence
 
 from hora.errors import UsageError
 from hora.torch.divided.arguments.dims_advice import dimension_error, in_dims_text, rows_error
-from hora.torch.divided.arguments.masks import find_padding
+from hora.torch.divided.arguments.masks import find_padding, read_lengths
 from hora.torch.divided.arguments.tensor_types import with_subclass_of
 from hora.torch.divided.balancing.division import Division, Piece
 from hora.torch.divided.balancing.padding import NO_PADDING, Padding
@@ -21,6 +22,11 @@ from hora.torch.divided.history import History
 from hora.torch.divided.leaves import Leaf, Samples, describe, has_leaves, leaves_of
 from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of
 from hora.torch.parts.containers import Path, Step, replace
+
+_BLOCK_MASK_REMEDY = (
+    "Pass the tensors from which {} is built, and call create_block_mask inside the function. If "
+    "the mask does not depend on the row, build it with B=None"
+)
 
 
 class Arguments:
@@ -102,11 +108,16 @@ class Arguments:
         tensors = (each.value for each in self.leaves if isinstance(each.value, torch.Tensor))
         return next((each.device for each in tensors if each.is_cuda), torch.device("cpu"))
 
-    def read_masks(self, total: int) -> Padding:
-        """Sets and returns ``padding``, given the number of rows. It waits for a mask's GPU."""
+    def read_masks(self, total: int, *, keeps_padding: bool = False) -> Padding:
+        """Sets and returns ``padding``, given the number of rows.
+
+        It waits for a mask's GPU, unless the caller keeps all padding and thus needs no lengths.
+        """
         if total and self._options.mask is not None:
             given = self._args, self._kwargs
             self.padding = find_padding(self._options, self._signature, self.leaves, given, total)
+            if not keeps_padding:
+                self.padding = read_lengths(self.padding, self.leaves, self._options.warned)
         return self.padding
 
     def pieces(
@@ -164,6 +175,11 @@ def _has_leaves(value: Any) -> bool:
     return has_leaves(value) and not is_long_list_of_scalars(value)
 
 
+def _is_block_mask(value: Any) -> bool:
+    module = sys.modules.get("torch.nn.attention.flex_attention")  # its import takes seconds
+    return isinstance(value, getattr(module, "BlockMask", ()))
+
+
 def _remedy_for_indivisible(value: Any, options: Options) -> str:
     """Returns how to pass a value whose rows cannot be selected, with {} for its name, or ""."""
     if isinstance(value, PackedSequence):
@@ -172,7 +188,8 @@ def _remedy_for_indivisible(value: Any, options: Options) -> str:
             "pack_padded_sequence inside the function"
         )
     if not isinstance(value, torch.Tensor):
-        return ""
+        is_per_row = _is_block_mask(value) and len(value.shape) == 4 and value.shape[0] > 1
+        return _BLOCK_MASK_REMEDY if is_per_row else ""
     if value.is_nested:
         return "Pass hvd.Samples({}.unbind()), and nest them again inside the function"
     if value.is_quantized and options.mask and value.qscheme() != torch.per_tensor_affine:

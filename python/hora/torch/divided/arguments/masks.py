@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy
 import torch
@@ -16,11 +16,13 @@ from hora.torch.divided.arguments.fields import any_of_rows, whole_tensor
 from hora.torch.divided.balancing.padding import Mask, Padding
 from hora.torch.divided.checks.equal_values import late_checks
 from hora.torch.divided.leaves import ARRAYS, Leaf, describe
-from hora.torch.divided.options import MaskOptions, Options, Signature, positions_of
+from hora.torch.divided.options import MaskOptions, Options, Signature, padded_dims
 from hora.torch.parts.containers import Path
 from hora.torch.parts.divided_field import DividedField
 
 _IGNORED = -100  # the default ignore_index of PyTorch's losses, with which labels are padded
+_LABEL_TYPES = torch.int64, torch.int32, torch.int16, torch.int8
+_MAX_COPIED_BYTES = 2**18  # a kernel takes longer to launch than the host needs for these bytes
 
 
 def find_padding(
@@ -30,18 +32,19 @@ def find_padding(
     arguments: tuple[tuple[Any, ...], dict[str, Any]],
     total: int,
 ) -> Padding:
-    """Reads the masks of a call with ``total`` rows, except those that the call omits.
-
-    If any mask is on a GPU, it waits for that GPU once.
-    """
+    """Returns the masks that a call with ``total`` rows has got, as if all positions were real."""
     found = (_find_mask(each, signature, leaves, arguments, total) for each in options.masks())
     masks = [each for each in found if each is not None]
     _check_overlap(masks, leaves)
-    readings = [_start_reading(each, leaves) for each in masks]
+    return Padding(masks)
+
+
+def read_lengths(padding: Padding, leaves: Sequence[Leaf], warned: set[str]) -> Padding:
+    """Returns the masks with the lengths of their rows. It waits once for a mask's GPU."""
+    masks, labels = padding.masks, [_labels_of(each, leaves) for each in padding.masks]
     if any(each.values.is_cuda for each in masks):
-        readings = _on_host(readings)
-    pairs = zip(masks, readings, strict=True)
-    return Padding([_with_lengths(*each, options.warned) for each in pairs])
+        masks, labels = _on_host(masks, labels)
+    return Padding([_with_lengths(*each, warned) for each in zip(masks, labels, strict=True)])
 
 
 # --- the arguments of a mask ---------------------------------------------------------------------
@@ -54,27 +57,39 @@ def _find_mask(
     arguments: tuple[tuple[Any, ...], dict[str, Any]],
     total: int,
 ) -> Mask | None:
-    """Returns a mask without its lengths, or None if the call omits it or has no positions."""
-    dims: dict[Path, int] = {}
+    """Returns None if the call omits the mask or has no positions."""
+    dims: dict[Path, tuple[int, ...]] = {}
     if isinstance(options.source, str):
         if (leaf := _mask_leaf(options, signature, leaves)) is None:
             return None
-        name, values = leaf.name, whole_tensor(leaf.value).movedim(leaf.dim or 0, 0)
-        if values.ndim == 2:
-            dims[leaf.path] = 1 - (leaf.dim or 0)
+        name, values = leaf.name, whole_tensor(leaf.value)
+        if values.ndim > 1:
+            dims[leaf.path] = (values.ndim - 1 - (leaf.dim == values.ndim - 1),)
+        values = values.movedim(leaf.dim, 0) if leaf.dim else values
     else:
         if (result := options.source(*arguments[0], **arguments[1])) is None:
             return None
         name, values = f"the result of {options.option}", whole_tensor(result)
     is_lengths = values.ndim == 1 and not (values.is_floating_point() or values.dtype is torch.bool)
-    if not (values.ndim == 2 or is_lengths) or len(values) != total:
+    if not (values.ndim > 1 or is_lengths) or len(values) != total:
         raise UsageError(
             f"data_parallel: {name} is {describe(values)}. For {total} rows, a mask has the "
-            f"shape [{total}, positions] and is nonzero for real positions, or has {total} "
-            "lengths"
+            f"shape [{total}, positions] or [{total}, ..., positions] and is nonzero for real "
+            f"positions, or has {total} lengths"
         )
-    width = _find_padded(options, leaves, name, None if is_lengths else values.shape[1], dims)
-    return Mask(name, values, [], width, dims, options) if width else None
+    width = _find_padded(options, leaves, name, None if is_lengths else values.shape[-1], dims)
+    if not width:
+        return None
+    if has_attention_shape := values.ndim > 2:
+        values = _of_keys(values.flatten(1, -2))
+    return Mask(name, values, [width] * total, width, dims, options, has_attention_shape)
+
+
+def _of_keys(mask: torch.Tensor) -> torch.Tensor:
+    """Reduces ``[rows, queries, keys]`` to ``[rows, keys]``. Negative values remain negative."""
+    if mask.shape[1] == 1:
+        return mask[:, 0]
+    return mask.sum(1) if mask.is_floating_point() else mask.any(1)
 
 
 def _mask_leaf(options: MaskOptions, signature: Signature, leaves: Sequence[Leaf]) -> Leaf | None:
@@ -105,89 +120,115 @@ def _find_padded(
     leaves: Sequence[Leaf],
     source: str,
     width: int | None,
-    dims: dict[Path, int],
+    dims: dict[Path, tuple[int, ...]],
 ) -> int:
     """Adds the padded arguments of a mask to ``dims``, and returns their number of positions."""
-    for leaf in leaves:
-        positions = positions_of(options.padded, leaf.path, leaf.dim or 0)
-        if positions is None or leaf.value is None:
-            continue
-        dim, shape = positions.dim, leaf.value.shape if isinstance(leaf.value, ARRAYS) else ()
-        is_valid = leaf.dim is not None and -len(shape) <= dim < len(shape)
-        if is_valid and width is None:
-            width, source = shape[dim], leaf.name
-        if not is_valid or dim % len(shape) == leaf.dim or shape[dim] != width:
-            raise UsageError(
-                f"data_parallel: padded names {leaf.name}, which is {describe(leaf.value)}, "
-                f"but must have rows, and in dimension {dim} the {width} positions of "
-                f"{source}. Remove it from padded, or give its dimension, as in "
-                f"padded={{{leaf.path[-1].key!r}: 2}}. If it has other lengths, give it its own "
-                "mask in a list of masks"
-            )
-        dims[leaf.path] = dim % len(shape)
+    for leaf in (each for each in leaves if each.value is not None):
+        shape = leaf.value.shape if isinstance(leaf.value, ARRAYS) else ()
+        for dim in padded_dims(options.padded, leaf.path, leaf.dim or 0):
+            is_valid = leaf.dim is not None and -len(shape) <= dim < len(shape)
+            if is_valid and width is None:
+                width, source = shape[dim], leaf.name
+            if not is_valid or dim % len(shape) == leaf.dim or shape[dim] != width:
+                raise UsageError(
+                    f"data_parallel: padded names {leaf.name}, which is {describe(leaf.value)}, "
+                    f"but must have rows, and in dimension {dim} the {width} positions of "
+                    f"{source}. Remove it from padded, or give its dimension, as in "
+                    f"padded={{{leaf.path[-1].key!r}: 2}}. If it has other lengths, give it its "
+                    "own mask in a list of masks"
+                )
+            dims[leaf.path] = tuple({*dims.get(leaf.path, ()), dim % len(shape)})
     return width or 0
 
 
 def _check_overlap(masks: Sequence[Mask], leaves: Sequence[Leaf]) -> None:
     for first, second in itertools.combinations(masks, 2):
         for leaf in leaves:
-            dim = first.position_dims.get(leaf.path)
-            if dim is not None and dim == second.position_dims.get(leaf.path):
-                raise UsageError(
-                    f"data_parallel: dimension {dim} of {leaf.name} belongs to both "
-                    f"{first.options.option} and {second.options.option}. In padded, name only "
-                    "the arguments that have the lengths of each mask"
-                )
+            for dim in first.position_dims.get(leaf.path, ()):
+                if dim in second.position_dims.get(leaf.path, ()):
+                    raise UsageError(
+                        f"data_parallel: dimension {dim} of {leaf.name} belongs to both "
+                        f"{first.options.option} and {second.options.option}. In padded, name "
+                        "only the arguments that have the lengths of each mask"
+                    )
 
 
 # --- the values of a mask ------------------------------------------------------------------------
 
 
-class _Reading(NamedTuple):
-    """What the values of a mask and of its arguments show, each on the device of those values."""
+def _labels_of(mask: Mask, leaves: Sequence[Leaf]) -> list[Leaf]:
+    """Returns the padded arguments that may be labels, because they have signed integers."""
+    return [
+        each
+        for each in leaves
+        if each.path in mask.position_dims
+        and each.path[-1].key != mask.options.source
+        and (
+            each.value.dtype.kind == "i"
+            if isinstance(each.value, numpy.ndarray)
+            else each.value.dtype in _LABEL_TYPES
+        )
+    ]
 
-    lengths: torch.Tensor  # of each row, up to its last real position
-    has_zeros: torch.Tensor | None  # only for a GPU, because it would need a further wait later
-    cut_labels: dict[str, Any]  # by argument, whether the lengths cut labels: a bool or a tensor
+
+def _on_host(
+    masks: Sequence[Mask], labels: Sequence[Sequence[Leaf]]
+) -> tuple[list[Mask], list[list[Leaf]]]:
+    """Copies the masks and their labels from the GPU, with one wait for each device.
+
+    A large tensor of integers is first reduced to the flags that the caller needs of it.
+    """
+    devices = set()
+
+    def copy(tensor: Any, to_flags: Callable[[torch.Tensor], torch.Tensor]) -> Any:
+        if not _is_on_gpu(tensor) or isinstance(tensor, DividedField):
+            return tensor
+        devices.add(tensor.device)
+        if tensor.nbytes > _MAX_COPIED_BYTES and tensor.ndim > 1 and not tensor.is_floating_point():
+            tensor = to_flags(tensor)
+        return tensor.detach().to("cpu", non_blocking=True)
+
+    copies = (
+        [each._replace(values=copy(each.values, torch.Tensor.bool)) for each in masks],
+        [[x._replace(value=copy(x.value, _is_ignored)) for x in each] for each in labels],
+    )
+    for each in devices:
+        torch.cuda.current_stream(each).synchronize()
+    return copies
 
 
-def _start_reading(mask: Mask, leaves: Sequence[Leaf]) -> _Reading:
-    """Waits for no GPU. On the CPU it uses NumPy, which is several times faster for a batch."""
-    lengths, has_zeros = mask.values, None
-    if lengths.ndim == 2 and lengths.is_cuda:
-        real = lengths.ne(0)
-        lengths = (real * torch.arange(1, mask.width + 1, device=real.device)).amax(1)
-        has_zeros = ~real.all()
-    elif lengths.ndim == 2:
-        flags = lengths.bool().numpy()
-        lengths = torch.from_numpy((mask.width - flags[:, ::-1].argmax(1)) * flags.any(1))
-    cut_labels = {}
-    for leaf in leaves:
-        dim = mask.position_dims.get(leaf.path)
-        if dim is not None and leaf.dim is not None and leaf.path[-1].key != mask.options.source:
-            cut_labels[leaf.name] = _cuts_labels(leaf.value, (leaf.dim, dim), lengths)
-    return _Reading(lengths, has_zeros, cut_labels)
+def _is_ignored(labels: Any) -> Any:
+    return labels if labels.dtype in (torch.bool, bool) else labels == _IGNORED
+
+
+def _lengths_of(mask: Mask) -> torch.Tensor:
+    """Returns each row's length up to its last real position. NumPy is several times faster."""
+    if mask.values.ndim == 1:
+        return mask.values
+    if mask.has_attention_shape and mask.values.is_floating_point() and mask.values.min() < 0:
+        raise UsageError(
+            f"data_parallel: {mask.name} has negative values, as an additive mask has, but must be "
+            "nonzero for real positions. Pass a function that converts it, as in mask=lambda x, "
+            'bias: bias == 0, and name both arguments, as in padded={"x": 1, "bias": -1}'
+        )
+    flags = mask.values.bool().numpy()
+    return torch.from_numpy((mask.width - flags[:, ::-1].argmax(1)) * flags.any(1))
 
 
 def _cuts_labels(value: Any, dims: tuple[int, int], lengths: torch.Tensor) -> Any:
-    """Returns whether an argument has both -100 and other values beyond the lengths."""
-    if type(value) is torch.Tensor and value.dtype is torch.int64 and not value.is_cuda:
-        value = value.numpy()
-    if not (value.dtype.kind in "if" if isinstance(value, numpy.ndarray) else value.is_signed()):
+    """Returns whether labels, or their flags, have both -100 and other values beyond the lengths.
+
+    The result is a bool, or a tensor on the device of the labels.
+    """
+    if _is_on_gpu(value) or isinstance(value, DividedField):
+        return any_of_rows(partial(_values_beyond, dims), value == _IGNORED, dims[0], lengths).all()
+    is_plain = type(value) is torch.Tensor and value.layout is torch.strided
+    ignored = numpy.asarray(_is_ignored(value.numpy() if is_plain else value))
+    if not numpy.count_nonzero(ignored):
         return False
-    ignored = value == _IGNORED
-    if isinstance(ignored, numpy.ndarray) or not (
-        ignored.is_cuda or isinstance(value, DividedField)
-    ):
-        ignored = numpy.asarray(ignored)
-        if not numpy.count_nonzero(ignored):
-            return False
-        if not lengths.is_cuda:
-            ignored = ignored if dims == (0, 1) else numpy.moveaxis(ignored, dims, (0, 1))
-            rest = ignored[numpy.arange(ignored.shape[1]) >= lengths.numpy()[:, None]]
-            return 0 < numpy.count_nonzero(rest) < rest.size
-        ignored = torch.from_numpy(ignored)
-    return any_of_rows(partial(_values_beyond, dims), ignored, dims[0], lengths).all()
+    ignored = ignored if dims == (0, 1) else numpy.moveaxis(ignored, dims, (0, 1))
+    rest = ignored[numpy.arange(ignored.shape[1]) >= lengths.numpy()[:, None]]
+    return 0 < numpy.count_nonzero(rest) < rest.size
 
 
 def _values_beyond(
@@ -198,13 +239,9 @@ def _values_beyond(
     ``dims`` are the dimensions of the rows and of the positions.
     """
     flags = flags.movedim(dims, (-2, -1))
-    if lengths.is_cuda != flags.is_cuda:  # a copy to the GPU needs no wait
-        device = lengths.device if lengths.is_cuda else flags.device
-        flags, lengths = (
-            x if x.is_cuda else x.contiguous().pin_memory().to(device, non_blocking=True)
-            for x in (flags, lengths)
-        )
-    beyond = torch.arange(flags.shape[-1], device=flags.device) >= lengths.to(flags.device)[:, None]
+    if flags.is_cuda:  # a copy to the GPU needs no wait
+        lengths = lengths.contiguous().pin_memory().to(flags.device, non_blocking=True)
+    beyond = torch.arange(flags.shape[-1], device=flags.device) >= lengths[:, None]
     return torch.stack([(flags & beyond).any(), (~flags & beyond).any()])
 
 
@@ -212,28 +249,10 @@ def _is_on_gpu(value: object) -> bool:
     return isinstance(value, torch.Tensor) and value.is_cuda
 
 
-def _on_host(readings: Sequence[_Reading]) -> list[_Reading]:
-    """Copies all values from the GPU at once."""
-
-    def tensors(each: _Reading) -> Iterator[Any]:
-        found = each.lengths, each.has_zeros, *each.cut_labels.values()
-        return filter(_is_on_gpu, found)
-
-    def take(tensor: Any) -> Any:
-        return next(copies).view(tensor.shape) if _is_on_gpu(tensor) else tensor
-
-    on_gpu = [x for each in readings for x in tensors(each)]
-    joined = torch.cat([x.reshape(-1).to(on_gpu[0].device, torch.int64) for x in on_gpu])
-    copies = iter(torch.split(joined.cpu(), [x.numel() for x in on_gpu]))
-    return [
-        _Reading(take(lengths), take(has_zeros), {name: take(x) for name, x in cut_labels.items()})
-        for lengths, has_zeros, cut_labels in readings
-    ]
-
-
-def _with_lengths(mask: Mask, reading: _Reading, warned: set[str]) -> Mask:
-    """Checks what a mask would remove, and returns it with the lengths that must remain."""
-    lengths: list[int] = reading.lengths.tolist()
+def _with_lengths(mask: Mask, labels: Sequence[Leaf], warned: set[str]) -> Mask:
+    """Checks what a mask on the host would remove, and returns it with the lengths that remain."""
+    by_row = _lengths_of(mask)
+    lengths: list[int] = by_row.tolist()
     if min(lengths) < 0 or max(lengths) > mask.width:
         raise UsageError(
             f"data_parallel: {mask.name} has lengths from {min(lengths)} to {max(lengths)}, but "
@@ -241,18 +260,18 @@ def _with_lengths(mask: Mask, reading: _Reading, warned: set[str]) -> Mask:
             "positions"
         )
     if {0, mask.width}.issuperset(lengths):  # an inverted mask is empty for the longest rows
-        if mask.values.ndim == 2 and mask.options.option not in warned:
-            has_zeros = reading.has_zeros
-            if not mask.values.all() if has_zeros is None else has_zeros:
-                warned.add(mask.options.option)
-                _warn_of_kept_padding(mask.name)
+        if mask.values.ndim == 2 and mask.options.option not in warned and not mask.values.all():
+            warned.add(mask.options.option)
+            _warn_of_kept_padding(mask.name)
         return mask._replace(lengths=[mask.width] * len(lengths))
-    for name, is_cut in reading.cut_labels.items():
-        if _is_on_gpu(is_cut):
-            check = partial(_check_labels, "in an earlier call, ", mask.name, name)
-            late_checks.add(is_cut.view(1, 1), check)
-        else:
-            _check_labels("", mask.name, name, [[bool(is_cut)]])
+    for leaf in labels:
+        for dim in mask.position_dims[leaf.path]:
+            is_cut = _cuts_labels(leaf.value, (leaf.dim or 0, dim), by_row)
+            if _is_on_gpu(is_cut):
+                check = partial(_check_labels, "in an earlier call, ", mask.name, leaf.name)
+                late_checks.add(is_cut.view(1, 1), check)
+            else:
+                _check_labels("", mask.name, leaf.name, [[bool(is_cut)]])
     return mask._replace(lengths=lengths)
 
 

@@ -162,7 +162,7 @@ def _own_division(
             own.append(Piece(sizes[rank], size, widths))
         sizes[owner] += size
     own = own or [Piece(0, 1, pieces[0].widths)]
-    if order == list(range(len(order))):
+    if len(pieces) == 1 == ranks or order == list(range(len(order))):
         return Division(part_of(range(len(order)), sizes, rank), sizes, own, None, strides)
     part = part_of(order, sizes, rank)
     part = part._replace(batch=range(len(order)), positions=part.keys)

@@ -23,8 +23,9 @@ class Mask(NamedTuple):
     values: torch.Tensor  # of shape [rows, positions], or the lengths
     lengths: list[int]  # the positions of each row that must remain
     width: int  # the number of positions
-    position_dims: dict[Path, int]  # of the padded arguments
+    position_dims: dict[Path, tuple[int, ...]]  # of the padded arguments
     options: MaskOptions
+    has_attention_shape: bool = False  # the script's mask has further dimensions
 
     @property
     def stride(self) -> int:
@@ -52,9 +53,10 @@ class Padding(NamedTuple):
     def kept_positions(self, path: Path, widths: Sequence[int]) -> dict[int, int]:
         """Returns the size of each dimension from which a piece removes an argument's padding."""
         return {
-            mask.position_dims[path]: width
+            dim: width
             for mask, width in zip(self.masks, widths, strict=True)
-            if width != mask.width and path in mask.position_dims
+            if width != mask.width
+            for dim in mask.position_dims.get(path, ())
         }
 
     def not_trimmed(self, leaves: Sequence[Leaf]) -> list[str]:
