@@ -18,6 +18,7 @@ from hora.config.env_vars import (
 )
 from hora.config.parsers import marks_cycles, timeline_path
 from hora.core.ops import forget_names, reset_sequence_counters
+from hora.core.pending_checks import run_pending_checks
 from hora.errors import (
     ErrorReason,
     HoraError,
@@ -264,8 +265,15 @@ def shutdown() -> None:
 
     Unregisters all process sets. Does nothing if hora is not initialized. ``init`` may be called
     again afterward. Waits until the GPU has finished the operations that have returned, and raises
-    ``HoraError`` if they fail meanwhile.
+    ``HoraError`` if they fail meanwhile, or if a divided call's check of their values does.
     """
+    try:
+        run_pending_checks()
+    finally:
+        _leave()
+
+
+def _leave() -> None:
     with _lock:
         clear_topology()
         if _core.is_initialized():

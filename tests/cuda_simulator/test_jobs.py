@@ -397,3 +397,18 @@ def test_exit_waits_for_allocation_in_progress():
 def test_allocation_after_exit_hooks_fails():
     result = run(PREAMBLE + ALLOCATE_AFTER_EXIT_HOOKS)
     assert result.returncode == 0 and "Python is shutting down" in result.stdout, result.stderr
+
+
+@pytest.mark.parametrize("differs", [False, True])
+def test_check_of_the_last_divided_call_decides_the_exit_status(differs):
+    script = f"""
+import atexit, torch, hora.torch as hvd
+atexit.register(print, "exit hook")
+hvd.init()
+hvd.set_device()
+hvd.data_parallel(torch.sin)(torch.arange(8.0).roll(hvd.rank() * {differs}).cuda())
+"""
+    result = run(script, "horarun", "-np", "2")
+    assert result.returncode == differs, result.stderr
+    assert ("argument args[0] has other values on rank 1" in result.stderr) == differs
+    assert "exit hook" in result.stdout

@@ -195,27 +195,6 @@ def test_mask_with_little_padding_keeps_the_shapes_of_a_call_without_it(hvd, sha
     assert shapes[1:] == shapes[:1]
 
 
-def test_different_arguments_and_buffers_raise_in_the_next_call(hvd):
-    hvd.data_parallel(torch.sin)(torch.arange(8.0).roll(hvd.rank()).cuda())
-    with pytest.raises(hvd.MismatchError, match=r"argument args\[0\] .* in an earlier call"):
-        next_call(hvd)
-    model = nn.Tanh()
-    model.register_buffer("usage", torch.full((3,), float(hvd.rank()), device="cuda"))
-    hvd.data_parallel(model)(torch.ones(4, device="cuda"))
-    with pytest.raises(hvd.MismatchError, match=r"buffer 'usage' .* in an earlier call"):
-        next_call(hvd)
-    next_call(hvd)
-
-
-def test_different_parameters_of_a_function_raise_in_the_next_call(hvd):
-    model = nn.Linear(2, 2).cuda()
-    model.bias.data.add_(hvd.rank())
-    hvd.data_parallel(lambda x: model(x) + 1)(torch.ones(4, 2, device="cuda"))
-    with pytest.raises(hvd.MismatchError, match=r"parameter 'bias' .* in an earlier call"):
-        next_call(hvd)
-    next_call(hvd)
-
-
 def test_single_number_that_differs_raises_in_the_call_after_its_use(hvd):
     call = hvd.data_parallel(lambda x: (x.mean(), hvd.batch_sum(x.sum()) / 2))
     local, whole = call(torch.arange(8.0, device="cuda"))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import atexit
 import concurrent.futures.thread  # noqa: F401 - its exit hook blocks, so it must run after ours
 import contextlib
+import ctypes
 import os
 import sys
 import threading
@@ -24,6 +25,7 @@ from typing import Any, NamedTuple
 
 from hora import _core
 from hora._internal.service_thread import asynchronous_signals_blocked
+from hora.core.pending_checks import run_pending_checks
 from hora.core.worker_topology import current_topology
 from hora.errors import ErrorReason, HoraError
 from hora.membership.detect import session
@@ -144,7 +146,7 @@ def report_failure(owner_pid: int) -> None:
     """Reports an abnormal end of the main thread. Does nothing in a forked child."""
     if os.getpid() != owner_pid:
         return
-    failure = _abnormal_exit()
+    failure = _abnormal_exit() or _failed_check()
     # "raise SystemExit(3)" bypasses the hooks, so ask the engine whether a peer has failed.
     if secondary := failure.secondary if failure else _failed_peer():
         with contextlib.suppress(HoraError):  # horarun has exited; this process will be killed
@@ -178,6 +180,19 @@ def _abnormal_exit() -> _Exit | None:
         return _Exit(describe_exception(error), 1, _secondary_failure(error, _rank))
     if _exit and _ended_by_exception(_exit[1]):
         return _exit[0]
+    return None
+
+
+def _failed_check() -> _Exit | None:
+    """Runs the pending checks, and treats their error like one that has ended the script."""
+    try:
+        run_pending_checks()
+    except HoraError as error:
+        traceback.print_exception(error)
+        # An exit hook of Python cannot set the status. One of C runs after Python has finalized.
+        libc = ctypes.CDLL(None)
+        libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(1), None)
+        return _Exit(describe_exception(error), 1, None)
     return None
 
 

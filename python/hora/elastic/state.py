@@ -10,6 +10,7 @@ from typing import Any
 
 from hora import _core, runtime
 from hora._internal.script_warnings import warn
+from hora.core.pending_checks import run_pending_checks
 from hora.elastic import references
 from hora.elastic.stages.recorder import StageRecorder
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
@@ -87,6 +88,7 @@ class BaseState:
             HostsUpdatedInterrupt: A process is waiting to join. ``run`` handles this exception.
         """
         wait_for_device()
+        run_pending_checks()
         self._commits += 1
         self.save()
         detect.session.report_commit()

@@ -25,6 +25,7 @@ from typing import Any, ClassVar, NoReturn
 import torch
 
 from hora.config.env_vars import get_value
+from hora.core.pending_checks import run_pending_checks
 from hora.errors import UsageError
 from hora.membership.detect import session
 from hora.membership.restarts import RESTART_COUNT
@@ -292,6 +293,7 @@ class TrainingCall:
 
     def _commit(self, step: int, save: Callable[[Path], None]) -> None:
         start_time = time.monotonic()
+        run_pending_checks()
         error = ""
         try:
             save(self._store.next_directory())

@@ -14,6 +14,7 @@ import torch
 
 from hora import runtime
 from hora._internal.script_warnings import warn
+from hora.core.pending_checks import run_pending_checks
 from hora.elastic.stages.replay import stages
 from hora.torch.atomic_save import save_atomically
 from hora.torch.broadcast_file import BroadcastFile, open_on_primary
@@ -60,6 +61,7 @@ def save_on_primary(
     Only rank 0 should open a file for this call. Another rank that has opened one gets a warning,
     because it may have truncated what rank 0 has written.
     """
+    run_pending_checks()
     target = path if f is None else f
     if not is_primary():
         _warn_if_opened(target)

@@ -128,7 +128,7 @@ NAMES = {
         ),
         "torch._C": """
             _current_autograd_node _current_graph_task_id _get_deterministic_algorithms
-            _is_fwd_grad_enabled _will_engine_execute_node""",
+            _has_storage _is_fwd_grad_enabled _will_engine_execute_node""",
         "torch._C._FunctionBase": "_sequence_nr",
         "torch._C._functions.EmbeddingBackward0": """
             _raw_saved_indices _saved_indices _saved_padding_idx _saved_scale_grad_by_freq

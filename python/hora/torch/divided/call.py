@@ -23,10 +23,13 @@ from hora.torch.divided.balancing.division import (
 )
 from hora.torch.divided.balancing.speeds import NO_REPORT, Speeds, current_speeds
 from hora.torch.divided.call_counts import call_counts
-from hora.torch.divided.checks.equal_values import ARGUMENT_REMEDY, EqualValues, late_checks
-from hora.torch.divided.checks.fingerprints import fingerprints_of, text_digest
+from hora.torch.divided.checks.comparisons import Comparisons
+from hora.torch.divided.checks.equal_values import late_checks
+from hora.torch.divided.checks.lazy_layers import broadcast_on_first_use
+from hora.torch.divided.checks.masked_batch_norm import reject_batch_norm
 from hora.torch.divided.checks.model_state import ModelState
 from hora.torch.divided.checks.sequence_layers import SequenceLayers
+from hora.torch.divided.checks.statistics import Statistics
 from hora.torch.divided.checks.whole_lists import Guard, explain_type_error, release_all
 from hora.torch.divided.generators import OwnGenerators, given_generators
 from hora.torch.divided.gradients.backward import watch_backward_passes
@@ -37,12 +40,12 @@ from hora.torch.divided.gradients.ties import Ties
 from hora.torch.divided.history import History
 from hora.torch.divided.observer import Observer, PieceArguments
 from hora.torch.divided.options import UNSTATED_DIMS, Options, Signature
-from hora.torch.divided.results.exchange import Join, Usage
+from hora.torch.divided.results.exchange import Checks, Join, Usage
 from hora.torch.divided.results.outputs import Outputs
 from hora.torch.divided.results.results import Context, version_of
 from hora.torch.divided.results.small_batches import small_batches
 from hora.torch.divided.scope import Span, enclosing_span, next_node_number, this_thread
-from hora.torch.divided.tracing import is_recorded
+from hora.torch.divided.tracing import is_recorded, reject_capture
 from hora.torch.divided.unjoined import PendingTotal
 from hora.torch.parts.containers import Path
 from hora.torch.parts.error_transfer import add_note, describe_error
@@ -69,7 +72,7 @@ class _Entered(NamedTuple):
 
     arguments: Arguments
     division: Division
-    state: ModelState
+    checks: Checks
     guards: dict[Path, Guard]
     layers: SequenceLayers
 
@@ -96,7 +99,10 @@ def start_call(function: Function) -> Call | None:
     if runs_undivided(function.history):
         return None
     call_counts.with_grad += torch.is_grad_enabled()
-    return None if runtime.size() == 1 and function.options.mask is None else Call(function)
+    if runtime.size() == 1 and function.options.mask is None:
+        return None
+    reject_capture()
+    return Call(function)
 
 
 class Call:
@@ -118,7 +124,6 @@ class Call:
         self._described: dict[str, str] | None = None  # the arguments
         self._entered: _Entered | None = None
         self._left: _Left | None = None
-        self._equal = EqualValues()
         self._ties = Ties()
         self._totals: list[tuple[Any, int | None]] = []
         self._generators: OwnGenerators | None = None
@@ -145,10 +150,12 @@ class Call:
         this_thread.call = self  # a mask from parallel_loader needs a collective of the call
         self._inside.callback(self._close_span)
         division = self._divide(arguments)
-        state = ModelState(function.name, function.original, arguments.leaves, self._owner.number)
+        state = ModelState(function.original, arguments.leaves, function.history)
+        comparisons = Comparisons(function.name, state, self._owner.number)
+        checks = Checks(state, comparisons, Statistics(function.name, state.inventory))
         guards = arguments.guard_lists(division.part.total, function.history)
         layers = SequenceLayers()
-        self._entered = _Entered(arguments, division, state, guards, layers)
+        self._entered = _Entered(arguments, division, checks, guards, layers)
         self.span = self.span._replace(has_rows=bool(division.part.size))
         own = select_rows(arguments.leaves, division, self._owner, self._ties)
         pieces = list(arguments.pieces(arguments.leaves, division, own | guards))
@@ -156,10 +163,11 @@ class Call:
         if function.options.in_dims is UNSTATED_DIMS and not function.history.has_checked_layers:
             layers.watch(state.models, [each.size for each in division.pieces], self._inside)
         if function.options.mask is not None:
-            state.reject_batch_norm(self._inside)
+            reject_batch_norm(state, self._inside)
         if self._ranks > 1:
-            self._fingerprint(arguments, division)
-            state.prepare(self._inside)
+            comparisons.add_arguments(arguments.leaves, self._described, division.sizes)
+            broadcast_on_first_use(state.inventory, self._inside)
+            checks.statistics.prepare()
             if self.observer is not None:
                 return self.observer.pieces(arguments, division, pieces)
             given = given_generators(arguments.leaves, function.options.in_dims)
@@ -179,7 +187,7 @@ class Call:
         if self._failure is not None:  # the function has caught it
             raise self._failure
         assert self._entered is not None
-        arguments, division, state, guards, _ = self._entered
+        arguments, division, checks, guards, _ = self._entered
         release_all(guards.values())
         options, history = self._function.options, self._function.history
         returned = Outputs(outputs, options.out_dims, self._with_totals)
@@ -188,15 +196,9 @@ class Call:
         returned.classify(context)
         self._inside.close()
         if self._rank == 0 and self.graph_task < 0:
-            small_batches.count(division, state.models, returned.results)
+            small_batches.count(division, checks.state.models, returned.results)
         join = Join(
-            context,
-            self._owner,
-            self._ties,
-            self._equal,
-            outputs=returned,
-            state=state,
-            first_node=self.span.first,
+            context, self._owner, self._ties, checks, outputs=returned, first_node=self.span.first
         )
         self._left = _Left(returned, join)
 
@@ -354,17 +356,6 @@ class Call:
             )
         return shares if self._ranks > 1 else None
 
-    def _fingerprint(self, arguments: Arguments, division: Division) -> None:
-        assert self._described is not None
-        for leaf, (name, text) in zip(arguments.leaves, self._described.items(), strict=False):
-            if name == "self":  # it may hold a whole dataset, or the records of one rank
-                continue
-            offset = text_digest(text)
-            for each in fingerprints_of(leaf.value):
-                self._equal.add(f"the argument {name}", ARGUMENT_REMEDY, each + offset)
-        remedy = "Pass the same mask, pieces and shares on all ranks"
-        self._equal.add("the division", remedy, text_digest(repr(division.sizes)))
-
     # --- the end ---------------------------------------------------------------------------------
 
     def _follow_interruption(self, error: MismatchError) -> None:
@@ -385,4 +376,4 @@ class Call:
     def _release(self) -> None:
         """Drops the references to tensors, because the nodes of the totals refer to this object."""
         self._entered = self._left = self._failure = self._generators = None
-        self._ties, self._totals, self._equal = Ties(), [], EqualValues()
+        self._ties, self._totals = Ties(), []

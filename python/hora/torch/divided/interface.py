@@ -157,7 +157,8 @@ def data_parallel(
     Raises:
         UsageError: An option is invalid. A call raises it if its arguments have different numbers
             of rows, or if ``mask`` cuts labels.
-        MismatchError: In a call, the ranks' arguments, parameters or persistent buffers differ.
+        MismatchError: In a call, the ranks' arguments, parameters or persistent buffers differ, or
+            their losses outside an earlier call.
     """
     options = Options(
         in_dims, out_dims, mask, padded, padded_results, pieces, shares, stride, set()

@@ -27,25 +27,29 @@ from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.replica_check import (
     DIVIDED_CALL_REMEDY,
-    ReplicaCheck,
     allreduce_max,
     digest_of,
+    divided_models,
+    exceeds_rounding,
+    is_comparison_due,
 )
 
 __all__ = [
     "DIVIDED_CALL_REMEDY",
     "STATISTICS",
     "Packs",
-    "ReplicaCheck",
     "WrappedModel",
     "abandon_pass",
     "allreduce_max",
     "digest_of",
     "discard_gradients",
+    "divided_models",
+    "exceeds_rounding",
     "gradient_dtype",
     "has_wrapped_loader",
     "held_parameters",
     "hooked_parameters",
+    "is_comparison_due",
     "is_in_no_sync",
     "on_backward",
     "on_step",

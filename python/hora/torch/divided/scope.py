@@ -16,6 +16,7 @@ import torch
 
 from hora.errors import MismatchError
 from hora.process_sets import ProcessSet, global_process_set
+from hora.torch.operations.gather_scatter import allgather
 from hora.torch.parts.results import BatchResults
 
 _MAX_SPANS = 4096  # per thread
@@ -129,3 +130,9 @@ def layer_collective(layer: str, name: str, process_set: ProcessSet) -> Iterator
         batch.first_difference(None)  # raises the other rank's error, if there is one
         raise
     call.count_collective()
+
+
+def await_ranks(place: str, count: int) -> None:
+    """Raises on all ranks unless all get here, with the same ``count``. Collective."""
+    with layer_collective(place, "data_parallel.state", global_process_set) as operation:
+        allgather(torch.empty(0, count, device="cpu"), operation)

@@ -1,4 +1,4 @@
-"""Determines whether PyTorch records the function for another program, which has no ranks."""
+"""Determines whether PyTorch records the function, for another program or for a CUDA graph."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import torch
 
+from hora.errors import UsageError
 from hora.torch.divided.history import History
 from hora.torch_patches.callers import is_in_jit_trace
 
@@ -29,3 +30,15 @@ def is_recorded(history: History) -> bool:
     if history.has_been_traced and is_in_jit_trace():
         return True
     return _is_exporting()
+
+
+def reject_capture() -> None:
+    """Raises if the current stream is being captured. The capture stays valid."""
+    has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    if has_gpu and torch.cuda.is_current_stream_capturing():
+        raise UsageError(
+            "data_parallel: the current stream is being captured into a CUDA graph, but a replay "
+            "could not divide a call. Capture the model before data_parallel, with sample inputs "
+            "that have the rows of one rank: hvd.data_parallel(torch.cuda.make_graphed_callables("
+            "model, sample_inputs)). All parts must then have that many rows"
+        )

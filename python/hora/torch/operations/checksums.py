@@ -28,26 +28,32 @@ def gpu_checksum(tensors: Iterable[torch.Tensor]) -> int:
 
 
 class Checksums:
-    """The checksums of several tensors. The constructor does not wait for the GPU."""
+    """The checksums of several tensors. The constructor does not wait for the GPU.
+
+    Attributes:
+        host_total: The sum of the checksums on the host.
+        gpu_total: That of the others, as a scalar on a GPU, if there are any.
+    """
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
         self._sums = [_start_checksum(tensor) for tensor in tensors]
+        self.host_total = sum(each for each in self._sums if isinstance(each, int))
+        self.gpu_total: torch.Tensor | None = None
         self._copied: torch.cuda.Event | None = None
         if on_gpu := [each for each in self._sums if isinstance(each, torch.Tensor)]:
             device = on_gpu[0].device
-            total = (torch.stack([each.to(device) for each in on_gpu]) % _MODULUS).sum()
-            self._gpu_total = total.to("cpu", non_blocking=True)
+            self.gpu_total = (torch.stack([each.to(device) for each in on_gpu]) % _MODULUS).sum()
+            self._copy = self.gpu_total.to("cpu", non_blocking=True)
             self._copied = torch.cuda.current_stream(device).record_event()
 
     def total(self, wait: bool) -> int | None:
         """Returns the sum of the checksums, or None if the GPU is busy and ``wait`` is false."""
-        total = sum(each for each in self._sums if isinstance(each, int))
         if self._copied is None:
-            return total
+            return self.host_total
         if wait:
             self._copied.synchronize()
         is_copied = self._copied.query()  # type: ignore[no-untyped-call]
-        return total + int(self._gpu_total) if is_copied else None
+        return self.host_total + int(self._copy) if is_copied else None
 
     def tolist(self) -> list[int]:
         """Returns each tensor's checksum. Waits for the GPU once."""

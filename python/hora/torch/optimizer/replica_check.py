@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from numbers import Real
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch.cuda import OutOfMemoryError
@@ -43,14 +44,49 @@ _BROADCAST_ADVICE = (
 )
 DIVIDED_CALL_REMEDY = (
     "A divided call needs the same parameters on all ranks. Call hvd.set_seed(0) before the script "
-    "creates the model, and give all ranks the same learning rate. Embedding(max_norm=...) changes "
-    "the rows that it reads, so call that layer on the whole batch before each divided call, under "
-    "torch.no_grad(). Initialize a layer that depends on data, such as ActNorm, with one call of "
-    "model.module on a whole batch. With LocalSGD or Gossip, train on the shards of "
-    "hvd.DistributedSampler, and call optimizer.flush() before a divided call"
+    "creates the model, load weights on all ranks, and give them the same learning rate. "
+    "Embedding(max_norm=...) changes the rows that it reads, so call that layer on the whole batch "
+    "before each divided call, under torch.no_grad(). Initialize a layer that depends on data, "
+    "such as ActNorm, with one call of model.module on a whole batch. With LocalSGD or Gossip, "
+    "train on the shards of hvd.DistributedSampler, and call optimizer.flush() before a divided "
+    "call"
 )
 _ROUNDING = 1e-4  # relative to a parameter's norm
 _ROUNDING_OF_16_BITS = 1e-2
+_CHUNK = 1 << 22  # the most elements that are compared at once
+
+# The models that divided calls read. Their parameters may differ only by rounding.
+divided_models: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()
+
+
+def is_read_by_divided_calls(parameter_ids: set[int]) -> bool:
+    """Returns whether a parameter with one of these IDs belongs to ``divided_models``."""
+    return any(not parameter_ids.isdisjoint(map(id, x.parameters())) for x in list(divided_models))
+
+
+def is_comparison_due(count: int, max_interval: int | None = None) -> bool:
+    """Returns whether the step or the call with this number, from 1, compares all tensors."""
+    return count.bit_count() == 1 or (max_interval is not None and count % max_interval == 0)
+
+
+def exceeds_rounding(tensor: torch.Tensor, name: str, process_set: ProcessSet) -> bool:
+    """Returns whether tensors with different checksums differ by more than rounding. Collective.
+
+    Elements that are not finite count as 0.
+    """
+    own = tensor.detach()
+    own = torch.view_as_real(own.resolve_conj()) if own.is_complex() else own
+    if not own.is_floating_point():
+        return True
+    norms = []
+    for chunk in own.reshape(-1).split(_CHUNK):
+        values = chunk.to(torch.float32, copy=True).nan_to_num_(0.0, 0.0, 0.0)
+        largest = allreduce_(values.clone(), name=name, op=ReduceOp.MAX, process_set=process_set)
+        pair = largest.sub_(values), values
+        norms.append(torch.stack([torch.linalg.vector_norm(x, dtype=torch.float64) for x in pair]))
+    distance, norm = torch.linalg.vector_norm(torch.stack(norms), dim=0).tolist()
+    tolerance = _ROUNDING if own.element_size() > 2 else _ROUNDING_OF_16_BITS
+    return bool(allreduce_max([distance > tolerance * norm], process_set, f"{name}.result")[0])
 
 
 class ReplicaCheck:
@@ -65,10 +101,7 @@ class ReplicaCheck:
 
     Attributes:
         steps: The number of steps so far, including those of an earlier check.
-        is_read_by_divided_calls: Returns whether that holds for any tensor with these IDs.
     """
-
-    is_read_by_divided_calls: ClassVar[Callable[[set[int]], bool]] = staticmethod(lambda _: False)
 
     def __init__(
         self, op_name: str, process_set: ProcessSet, steps: int, call: str = "DistributedOptimizer"
@@ -88,7 +121,7 @@ class ReplicaCheck:
         """
         self.steps += 1
         if self._pending is None:
-            if self._is_aligned and self.steps & (self.steps - 1):
+            if self._is_aligned and not is_comparison_due(self.steps):
                 return
             named = [(name, tensor) for name, tensor in replicas() if not is_lazy(tensor)]
             try:
@@ -115,12 +148,14 @@ class ReplicaCheck:
         optimizer: torch.optim.Optimizer,
     ) -> None:
         order = sorted(range(len(names)), key=names.__getitem__)  # the same on all ranks
-        is_read = ReplicaCheck.is_read_by_divided_calls(set(map(id, tensors.values())))
+        is_read = is_read_by_divided_calls(set(map(id, tensors.values())))
         (is_error,) = self._maximum([is_read])
         if is_error:
             bounds = self._maximum([sign * sums[i] for i in order for sign in (1, -1)])
+            name = f"{self._op_name}.values"
             for index, high, low in zip(order, bounds[::2], bounds[1::2], strict=True):
-                if high == -low or not self._exceeds_rounding(tensors.get(names[index])):
+                tensor = None if high == -low else tensors.get(names[index])  # it may be removed
+                if tensor is None or not exceeds_rounding(tensor, name, self._process_set):
                     sums[index] = -1
             if max(sums) < 0:
                 return
@@ -139,19 +174,6 @@ class ReplicaCheck:
                 "intended",
                 DivergenceWarning,
             )
-
-    def _exceeds_rounding(self, tensor: torch.Tensor | None) -> bool:
-        """Returns whether the ranks' values differ by more than rounding. Collective."""
-        if tensor is None:  # the script has removed it since its checksum
-            return False
-        own = tensor.detach()
-        own = torch.view_as_real(own.resolve_conj()) if own.is_complex() else own
-        largest = own.clone(memory_format=torch.contiguous_format)
-        name = f"{self._op_name}.values"
-        allreduce_(largest, name=name, op=ReduceOp.MAX, process_set=self._process_set)
-        tolerance = _ROUNDING if own.element_size() > 2 else _ROUNDING_OF_16_BITS
-        distance, norm = (torch.linalg.vector_norm(x.float()) for x in (largest.sub_(own), own))
-        return bool(self._maximum([not distance <= tolerance * norm])[0])
 
     def _maximum(self, numbers: Sequence[int]) -> list[int]:
         return allreduce_max(numbers, self._process_set, self._op_name)

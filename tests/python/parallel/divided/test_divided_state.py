@@ -10,7 +10,7 @@ import weakref
 
 import pytest
 import torch
-from hora.torch.divided.checks.state_sample import StateSample
+from hora.torch.divided.checks.comparisons import Comparisons
 from torch import nn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader
@@ -244,10 +244,10 @@ def test_local_updates_need_shards_and_a_flush_before_a_divided_call(hvd, algori
 
 
 @pytest.mark.parametrize("cause", ["one row", "learning rate", "rounding"])
-def test_optimizer_raises_for_a_difference_outside_the_sample_instead_of_warning(
+def test_optimizer_raises_for_a_difference_that_no_call_has_found_instead_of_warning(
     hvd, cause, monkeypatch
 ):
-    monkeypatch.setattr(StateSample, "add", lambda *_: 0)
+    monkeypatch.setattr(Comparisons, "add_state", lambda *_: None)
     model = nn.Linear(3, 2)
     optimizer, batches = wrapped(hvd, model), torch.randn(4, 8, 3)
     if hvd.rank() == 1 and cause == "learning rate":
@@ -270,19 +270,6 @@ def test_lazy_module_gets_the_same_parameters_on_all_ranks(hvd, kind, is_wrapped
     train(CALLS[kind](hvd, model), optimizer, torch.randn(3, 4 * hvd.size(), 5))
     assert_equal_on_all_ranks(hvd, model)
     assert not any(each._forward_pre_hooks for each in model)
-
-
-def test_call_of_a_large_model_reads_few_tensors(hvd, monkeypatch):
-    model = nn.Identity()
-    for index in range(10_000):
-        model.register_buffer(f"buffer_{index}", torch.ones(2))
-    call, reads, add = hvd.data_parallel(model), [], StateSample.add
-    call(torch.ones(4))
-    monkeypatch.setattr(StateSample, "add", lambda *args: reads.append(args[1]) or add(*args))
-    monkeypatch.setattr(model, "_non_persistent_buffers_set", None)  # a new search would raise
-    for _ in range(20):
-        call(torch.ones(4))
-    assert 20 <= len(set(reads)) == len(reads) <= 80
 
 
 def test_call_keeps_no_model_alive_and_leaves_its_memory_resizable(hvd):

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 
+from hora import _core
 from hora._internal.message_text import ranks_text
 from hora.core.ops import reset_count
-from hora.errors import MismatchError
-from hora.torch.divided.checks.fingerprints import Fingerprint
+from hora.core.pending_checks import add_pending_checks
+from hora.errors import HoraError, MismatchError
 
-# Takes the gathered rows of all ranks, and raises if they show a fault.
-Check = Callable[[list[list[float]]], None]
+Rows = Sequence[Sequence[float]]  # the numbers of each rank
+Check = Callable[[Any], None]  # takes the result of tolist(), and raises if it shows a fault
 
+EARLIER_CALL = " in an earlier call"
 ARGUMENT_REMEDY = (
     "Every rank must pass the same whole batch, in the same order. Call hvd.set_seed(0) before the "
     "script creates its data, do not seed by rank, and remove wrap_loader and DistributedSampler. "
@@ -29,77 +32,81 @@ ARGUMENT_REMEDY = (
 )
 
 
-class EqualValues:
-    """The fingerprints of one call, each with the subject and the remedy of its error."""
+class Summary(NamedTuple):
+    """A few numbers that stand for a value."""
 
-    def __init__(self) -> None:
-        self.on_host: list[float] = []
-        self._on_gpu: list[torch.Tensor] = []
-        self._host_labels: list[tuple[str, str]] = []
-        self._gpu_labels: list[tuple[str, str]] = []
-
-    def add(self, subject: str, remedy: str, fingerprint: Fingerprint) -> None:
-        """Adds the fingerprint of a value."""
-        if isinstance(fingerprint, torch.Tensor):
-            self._on_gpu.append(fingerprint[None])
-            self._gpu_labels.append((subject, remedy))
-        else:
-            self.on_host.append(fingerprint)
-            self._host_labels.append((subject, remedy))
-
-    def subjects(self) -> list[str]:
-        """Returns the subjects, which must be the same on all ranks."""
-        return [subject for subject, _ in self._host_labels + self._gpu_labels]
-
-    def gpu_row(self) -> torch.Tensor | None:
-        """Returns the fingerprints that are on a GPU, as a matrix of one row."""
-        if not self._on_gpu:
-            return None
-        return torch.cat([each.to(self._on_gpu[0].device) for each in self._on_gpu])[None]
-
-    def check_on_host(self, columns: Sequence[Sequence[float]]) -> None:
-        """Raises if the ranks' values differ. Each column has one fingerprint of all ranks."""
-        _check(self._host_labels, "", columns)
-
-    def check_later(self, rows: torch.Tensor) -> None:
-        """Makes a later call compare the gathered results of ``gpu_row``."""
-        check = partial(_check, self._gpu_labels, " in an earlier call")
-        late_checks.add(rows, lambda rows: check(list(zip(*rows, strict=True))))
+    key: str  # the numbers are compared only if all ranks have the same keys
+    values: Any  # a list, or a tensor or a GpuSample on a GPU
+    # Takes the numbers of all ranks, and whether the call has ended. It must not refer to a tensor
+    # of the script.
+    check: Callable[[Rows, bool], None]
 
 
-def _check(labels: list[tuple[str, str]], when: str, columns: Sequence[Sequence[float]]) -> None:
-    for (subject, remedy), column in zip(labels, columns, strict=True):
-        if max(column) - min(column) >= 1:
-            others = [rank for rank, each in enumerate(column) if abs(each - column[0]) >= 0.5]
-            raise MismatchError(
-                f"data_parallel: {subject} has other values on {ranks_text(others)} than on rank "
-                f"0{when}. {remedy}",
-                ranks=(0, *others),
-            )
+def check_equal(subject: str, remedy: str, column: Sequence[float], when: str) -> None:
+    """Raises if the ranks' values differ, given the fingerprint of each."""
+    if max(column) - min(column) >= 1:
+        others = [rank for rank, each in enumerate(column) if abs(each - column[0]) >= 0.5]
+        raise difference_error(subject, remedy, others, when)
+
+
+def difference_error(subject: str, remedy: str, ranks: Sequence[int], when: str) -> MismatchError:
+    """Returns the error for a value that differs between rank 0 and ``ranks``."""
+    return MismatchError(
+        f"data_parallel: {subject} has other values on {ranks_text(ranks)} than on rank 0{when}. "
+        f"{remedy}",
+        ranks=(0, *ranks),
+    )
 
 
 class LateChecks:
-    """The checks of values that are still on their way from a GPU. Not thread-safe."""
+    """The checks of values that are still being copied from a GPU. Any thread may run them."""
 
     def __init__(self) -> None:
         self._pending: deque[tuple[torch.cuda.Event, torch.Tensor, Check, int]] = deque()
+        self._lock = threading.RLock()  # a signal handler may save a checkpoint
 
     def add(self, rows: torch.Tensor, check: Check) -> None:
-        """Starts to copy a matrix from the GPU, without waiting."""
+        """Starts to copy a tensor from the GPU, without waiting."""
         copy = rows.to("cpu", non_blocking=True)
         event = torch.cuda.current_stream(rows.device).record_event()
         self._pending.append((event, copy, check, reset_count()))
 
     def run(self) -> None:
         """Runs the checks whose values have arrived."""
-        while self._pending and self._pending[0][0].query():  # type: ignore[no-untyped-call]
-            _, rows, check, group = self._pending.popleft()
-            if group == reset_count():  # otherwise, the collective may have been aborted
-                check(rows.tolist())
+        with self._lock:
+            while self._pending and self._pending[0][0].query():  # type: ignore[no-untyped-call]
+                _, rows, check, group = self._pending.popleft()
+                if group == reset_count():  # otherwise, the collective may have been aborted
+                    check(rows.tolist())
+
+    def finish(self) -> None:
+        """Waits for the values of all checks, and runs them. A fault drops the remaining ones."""
+        events = [each for each, _, _, group in list(self._pending) if group == reset_count()]
+        if not events or not _core.is_initialized():
+            return
+        try:
+            if _are_results_valid():
+                for each in events:
+                    each.synchronize()
+                self.run()
+        except HoraError:
+            self.clear()
+            raise
 
     def clear(self) -> None:
         """Drops all checks, so that no other rank reports the same fault again."""
-        self._pending.clear()
+        with self._lock:
+            self._pending.clear()
+
+
+def _are_results_valid() -> bool:
+    """Waits for the collectives on the GPU. The engine reports their failure itself."""
+    try:
+        _core.wait_for_device()
+    except HoraError:
+        return False
+    return True
 
 
 late_checks = LateChecks()
+add_pending_checks(late_checks.finish)

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.nn.modules.lazy import LazyModuleMixin
 
+from hora.core.ops import reset_count
+from hora.torch.divided.checks.schedule import MAX_INTERVAL
 from hora.torch.divided.optimizers import STATISTICS, Packs, statistics_of, wrapped_models
 
-_ITEMS_PER_CALL = 8  # a model with n modules and tensors is searched again after n / 8 calls
-_MIN_CALLS_PER_SEARCH = 16
-TENSORS_PER_CALL = 4  # of each kind
-TENSORS_IN_FIRST_CALL = 1024
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 Layer = weakref.ref[nn.Module]
@@ -25,7 +25,8 @@ class Slot(NamedTuple):
     """The place of a tensor. ``to()`` and assignments replace the tensor itself."""
 
     layer: Layer
-    prefix: str  # the path of the layer
+    model: int  # the ID of the model in which the search has found the layer
+    path: str  # of the tensor
     name: str
     kind: str  # "parameter", "buffer" or "running statistic"
 
@@ -40,56 +41,67 @@ class NormLayers(NamedTuple):
 class Inventory:
     """Lists the contents of some models, which it holds weakly. Not thread-safe.
 
-    The search is repeated only after several calls, so the lists may lack a new layer until then.
+    The search is repeated only in some calls, so the lists may lack a new layer until then.
 
     Attributes:
         parameter_ids: The IDs of all parameters.
+        models_with_tensors: The IDs of the models that have parameters or persistent buffers.
         norm_layers: PyTorch's normalization layers, with their paths.
         lazy_layers: The modules that have not created their parameters yet.
         ddp_models: The modules of DDP.
         packs: The memory in which the running statistics are averaged.
     """
 
-    def __init__(self, models: Mapping[str, nn.Module]) -> None:
+    def __init__(
+        self, models: Mapping[str, nn.Module], on_free: Callable[[Any], object] | None = None
+    ) -> None:
+        """``on_free`` is the callback of the weak reference to each model."""
         self.parameter_ids: set[int] = set()
+        self.models_with_tensors: set[int] = set()
         self.norm_layers: dict[Layer, str] = {}
         self.lazy_layers: list[Layer] = []
         self.ddp_models: list[Layer] = []
         self.packs = Packs()
-        self._models = {name: weakref.ref(each) for name, each in models.items()}
+        self._models = {name: weakref.ref(each, on_free) for name, each in models.items()}
         self._slots: tuple[list[Slot], ...] = ()  # of each kind
         self._in_ddp: set[Layer] = set()
         self._attributes: list[tuple[Layer, str]] = []  # those that may hold unregistered leaves
         self._averaged: tuple[list[int], NormLayers] | None = None  # for these optimizers
-        self._calls_until_search = 0
+        self._calls_since_search = MAX_INTERVAL
         self._sizes: list[tuple[int, int, int]] = []  # of each model's own dictionaries
-        self._is_new = True  # no sample has followed the last change of the number of tensors
 
-    @property
-    def is_alive(self) -> bool:
-        """Whether all models still exist."""
-        return all(each() is not None for each in self._models.values())
+    def models(self) -> list[nn.Module]:
+        """Returns the models that still exist."""
+        return [model for each in self._models.values() if (model := each()) is not None]
 
-    def count_call(self) -> None:
-        """Searches the models if that is due, or if one of them has a new attribute."""
-        self._calls_until_search -= 1
-        models: list[Any] = [each() for each in self._models.values()]
-        sizes = [(len(x._parameters), len(x._buffers), len(x._modules)) for x in models]
-        if self._calls_until_search >= 0 and sizes == self._sizes:
+    def count_call(self) -> bool:
+        """Starts a call. Returns whether the models have gained or lost a tensor.
+
+        It searches them only if one has a new attribute, or if no call has for a long time.
+        """
+        self._calls_since_search += 1
+        sizes = [(len(x._parameters), len(x._buffers), len(x._modules)) for x in self.models()]
+        if self._calls_since_search <= MAX_INTERVAL and sizes == self._sizes:
+            return False
+        self._sizes, counts = sizes, list(map(len, self._slots))
+        self.search()
+        return bool(counts) and counts != list(map(len, self._slots))
+
+    def search(self) -> None:
+        """Lists the contents, unless this call has done so."""
+        if not self._calls_since_search:
             return
-        self._sizes = sizes
-        counts = list(map(len, self._slots))
+        self._calls_since_search = 0
         self._slots, self.lazy_layers, self._averaged = ([], [], []), [], None
         self.parameter_ids, self.norm_layers, self._in_ddp = set(), {}, set()
         self.ddp_models, self._attributes = [], []
         seen: set[int] = set()
-        for name, model in zip(self._models, models, strict=True):
-            self._add(model, f"{name}." if len(models) > 1 else "", seen)
-        items = len(seen) + sum(map(len, self._slots))
-        self._calls_until_search = max(items // _ITEMS_PER_CALL, _MIN_CALLS_PER_SEARCH)
-        self._is_new |= counts != list(map(len, self._slots))
+        for name, reference in self._models.items():
+            if (model := reference()) is not None:
+                self._add(model, id(model), f"{name}." if len(self._models) > 1 else "", seen)
+        self.models_with_tensors = {each.model for slots in self._slots for each in slots}
 
-    def _add(self, module: Any, prefix: str, seen: set[int]) -> None:
+    def _add(self, module: Any, model: int, prefix: str, seen: set[int]) -> None:
         # The plain tensors of FSDP1 are the shards of this rank.
         if id(module._modules) in seen or type(module).__name__ == "FullyShardedDataParallel":
             return
@@ -99,22 +111,23 @@ class Inventory:
         for name, parameter in module._parameters.items():
             if parameter is not None and id(parameter) not in self.parameter_ids:
                 self.parameter_ids.add(id(parameter))
-                parameters.append(Slot(layer, prefix, name, "parameter"))
+                parameters.append(Slot(layer, model, prefix + name, name, "parameter"))
         if own := module._buffers.items():
             if is_norm := statistics_of(module) is not None:
                 self.norm_layers[layer] = prefix[:-1]
             for name, _ in own:
                 if is_norm and name in STATISTICS:
-                    statistics.append(Slot(layer, prefix, name, "running statistic"))
+                    slot = Slot(layer, model, prefix + name, name, "running statistic")
+                    statistics += [slot] if name != "num_batches_tracked" else []
                 elif name not in module._non_persistent_buffers_set:
-                    buffers.append(Slot(layer, prefix, name, "buffer"))
+                    buffers.append(Slot(layer, model, prefix + name, name, "buffer"))
         attributes = (x for x in vars(module).items() if x[0] not in _BASE_ATTRIBUTES)
         self._attributes += ((layer, name) for name, value in attributes if _items_of(value))
         if is_uninitialized(module):
             self.lazy_layers.append(layer)
         for name, child in module._modules.items():
             if child is not None:
-                self._add(child, f"{prefix}{name}.", seen)
+                self._add(child, model, f"{prefix}{name}.", seen)
         if isinstance(module, nn.parallel.DistributedDataParallel):
             self.ddp_models.append(layer)
             broadcast = module.modules() if module.broadcast_buffers else ()
@@ -137,18 +150,15 @@ class Inventory:
         others = (x for x in found if isinstance(x, torch.Tensor) and x.requires_grad and x.is_leaf)
         return [each for each in others if id(each) not in self.parameter_ids]
 
-    def sample(self, number: int) -> Iterator[tuple[Slot, torch.Tensor]]:
-        """Yields the tensors that the call with this number compares."""
-        count = TENSORS_IN_FIRST_CALL if self._is_new else TENSORS_PER_CALL
-        self._is_new = False
-        for slots in self._slots:
-            for slot in slots[every_nth(len(slots), count, number)]:
-                layer = slot.layer()
-                if layer is None or (slot.kind == "running statistic" and layer.training):
-                    continue
-                tensors = layer._parameters if slot.kind == "parameter" else layer._buffers
-                if slot.name in tensors and (tensor := tensors[slot.name]) is not None:
-                    yield slot, tensor
+    def tensors(self, models: Collection[int] | None) -> Iterator[tuple[Slot, torch.Tensor]]:
+        """Yields the tensors that must be equal, of the models with these IDs or of all."""
+        slots = chain.from_iterable(self._slots)
+        return _with_tensors(each for each in slots if models is None or each.model in models)
+
+    def tensors_in_turn(self, number: int) -> Iterator[tuple[Slot, torch.Tensor]]:
+        """Yields at most one such tensor of each kind. Consecutive numbers select all."""
+        # The second term shifts each round, because a step may have a multiple of len(x) calls.
+        return _with_tensors(x[(number + number // len(x)) % len(x)] for x in self._slots if x)
 
     def averaged_layers(self) -> NormLayers:
         """Returns the layers to average. DDP and ``average_running_stats=False`` exclude some."""
@@ -164,6 +174,52 @@ class Inventory:
             layers = [x for x in self.norm_layers if x not in excluded and _has_statistics(x())]
             self._averaged = key, NormLayers([x for x in layers if x not in in_step], layers)
         return self._averaged[1]
+
+
+class _Inventories:
+    """The inventories of the current group of ranks. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._by_models: dict[tuple[Any, ...], Inventory] = {}
+        self._wrapped: weakref.WeakKeyDictionary[Any, Inventory] = weakref.WeakKeyDictionary()
+        self._group = reset_count()
+
+    def of(self, models: Mapping[str, nn.Module]) -> Inventory:
+        """Returns the inventory of some models, given by the expressions that lead to them."""
+        if self._group != reset_count():  # a new rank searches its models too
+            self._group = reset_count()
+            self._by_models.clear()
+        key = (*(models if len(models) > 1 else ()), *map(id, models.values()))
+        if (inventory := self._by_models.get(key)) is None:
+            inventory = self._by_models[key] = Inventory(models, partial(self._by_models.pop, key))
+        return inventory
+
+    def of_wrapped_models(self, *, searches: bool) -> dict[int, Inventory]:
+        """Returns the inventory of each wrapped model, by the number of its optimizer."""
+        found = {}
+        for each in wrapped_models():
+            if each.has_all_ranks:
+                if searches or each.model not in self._wrapped:
+                    self._wrapped[each.model] = Inventory(dict(each.model.parts()))
+                found[each.number] = self._wrapped[each.model]
+                found[each.number].count_call()
+        return found
+
+
+_inventories = _Inventories()
+inventory_of = _inventories.of
+wrapped_inventories = _inventories.of_wrapped_models
+
+
+def _with_tensors(slots: Iterable[Slot]) -> Iterator[tuple[Slot, torch.Tensor]]:
+    """Omits the running statistics of a layer that trains, because it does not read them."""
+    for slot in slots:
+        layer = slot.layer()
+        if layer is None or (slot.kind == "running statistic" and layer.training):
+            continue
+        tensors = layer._parameters if slot.kind == "parameter" else layer._buffers
+        if slot.name in tensors and (tensor := tensors[slot.name]) is not None:
+            yield slot, tensor
 
 
 def _items_of(value: Any) -> Collection[Any]:
@@ -185,10 +241,3 @@ def is_uninitialized(module: Any) -> bool:
     """Returns whether a lazy module has still to create its parameters."""
     is_lazy = isinstance(module, LazyModuleMixin)
     return is_lazy and bool(module.has_uninitialized_params())
-
-
-def every_nth(length: int, count: int, number: int) -> slice:
-    """Selects at most ``count`` of ``length`` items. Consecutive numbers select all in turn."""
-    stride = -(-length // count) | 1
-    # The second term shifts each round, because a step may have a multiple of ``stride`` calls.
-    return slice((number + number // stride) % stride, None, stride)

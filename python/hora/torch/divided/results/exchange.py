@@ -13,8 +13,11 @@ import torch
 
 from hora.errors import MismatchError
 from hora.torch.divided import reports
-from hora.torch.divided.checks.equal_values import EqualValues
+from hora.torch.divided.checks import result_gradients
+from hora.torch.divided.checks.comparisons import Column, Comparisons
 from hora.torch.divided.checks.model_state import ModelState
+from hora.torch.divided.checks.schedule import Counts
+from hora.torch.divided.checks.statistics import Statistics
 from hora.torch.divided.gradients import embeddings
 from hora.torch.divided.gradients.captures import Captures, Facts
 from hora.torch.divided.gradients.crossings import Exit, Owner
@@ -23,16 +26,24 @@ from hora.torch.divided.gradients.reach import Reach
 from hora.torch.divided.gradients.ties import Ties, lacks_parameter, parameter_token
 from hora.torch.divided.results.outputs import Outputs
 from hora.torch.divided.results.results import Context, Received
+from hora.torch.divided.scope import enclosing_span
 from hora.torch.operations.autograd import needs_grad
 from hora.torch.parts.containers import flatten, path_text
 from hora.torch.parts.results import Select
 from hora.torch.parts.rows import GatheredRows, gather_rows
-
-Column = Sequence[float]  # one number from each rank
+from hora.torch_patches.dynamo import never_compile
 
 _SUBJECT_REMEDY = (
     "All ranks must have the same model, with its tensors and arguments on the same kind of device"
 )
+
+
+class Checks(NamedTuple):
+    """What one call keeps equal on all ranks."""
+
+    state: ModelState
+    comparisons: Comparisons
+    statistics: Statistics
 
 
 class Usage(NamedTuple):
@@ -52,8 +63,8 @@ class _Header(NamedTuple):
 
     usage: Sequence[Any]  # see Usage
     captured: Sequence[Any]  # see Facts
-    fingerprints: Sequence[Any]  # see EqualValues
-    state: Sequence[Any]  # the summary of the StateSample
+    comparisons: Sequence[Any]  # see Comparisons
+    statistics: Sequence[Any]  # the result of Statistics.count
     digests: Sequence[Any]  # of the shape of each result
     masks: Sequence[Any]  # see Ties
 
@@ -80,6 +91,7 @@ class _Link(NamedTuple):
     factor: float
     tokens: Sequence[torch.Tensor]
     averages: bool
+    compared: str  # the subject of the error, if the ranks compare the gradient
 
 
 class Join:
@@ -90,10 +102,9 @@ class Join:
         context: Context,
         owner: Owner,
         ties: Ties,
-        equal: EqualValues,
+        checks: Checks,
         *,
         outputs: Outputs,
-        state: ModelState,
         first_node: int,
     ) -> None:
         """Computes what this rank sends. Does not communicate."""
@@ -101,7 +112,7 @@ class Join:
         self._division = context.division
         self._owner = owner
         self._ties = ties
-        self._equal = equal
+        self._checks = checks
         self._context = context
         self._outputs = outputs
         self._reach = reach = Reach(self._owner, first_node)
@@ -110,28 +121,27 @@ class Join:
         has_lists = any(each.objects is not None and each.sources for each in outputs.results)
         if len(self._division.pieces) > 1 and not has_lists:
             embeddings.share_dense_gradients(reach.nodes_of_type(embeddings.NODE_TYPE))
-        self._captures = Captures(reach, state)
-        self._state = state
-        self._sample = state.sample(reach.leaves)
+        self._captures = Captures(reach, checks.state)
+        checks.comparisons.add_state(reach.leaves)
 
     def exchange(self, usage: Usage) -> Exchanged:
         """Exchanges the results, and runs the checks. Collective."""
-        results, equal = self._outputs.results, self._equal
+        results, (_, comparisons, statistics) = self._outputs.results, self._checks
         digests = [each.digest for each in results]
         tensors = [each.rows for each in results if each.rows is not None]
-        if (gpu_row := equal.gpu_row()) is not None:
-            tensors.append(gpu_row)
-        gpu = next((each.device for each in tensors if each.is_cuda), None)
-        summary, state_rows = self._sample.encode(gpu)
-        tensors += state_rows
-        own = _Header(usage, self._captures.own, equal.on_host, summary, digests, self._masks)
+        gpu = next((each.device for each in tensors if each.is_cuda), comparisons.gpu)
+        numbers, vectors = comparisons.encode(gpu)
+        tensors += vectors
+        own = _Header(
+            usage, self._captures.own, numbers, [statistics.count()], digests, self._masks
+        )
         header = array("d", chain.from_iterable(own))
         # With the dtype of the results, nothing needs a conversion to bytes.
         dtypes = (each.dtype for each in tensors if each.is_cpu and each.is_floating_point())
         tensors.insert(0, torch.frombuffer(header, dtype=next(dtypes, torch.uint8)))
         objects = [each.objects for each in results if each.objects is not None]
         names = [path_text("", each) for each in self._outputs.paths]
-        layout = names, [each.layout for each in results], equal.subjects(), len(header)
+        layout = names, [each.layout for each in results], comparisons.subjects(), len(header)
         try:
             rows = iter(
                 gather_rows(self._batch, tensors, objects, zlib.crc32(repr(layout).encode()))
@@ -144,15 +154,12 @@ class Join:
         headers = own.columns(next(rows).whole.view(torch.float64).tolist())
         gathered = [None if each.rows is None else next(rows) for each in results]
         try:
-            equal.check_on_host(headers.fingerprints)
-            if gpu_row is not None:
-                equal.check_later(next(rows).whole)
-            self._sample.check(headers.state, next(rows, None))
+            comparisons.check(headers.comparisons, next(rows, None))
         except MismatchError as error:
             self._explain(error, has_cause=True)
         facts = Facts(*headers.captured)
         self._owner.captured = self._captures.agree(facts)
-        self._state.finish(self._batch.part.size)
+        statistics.finish(headers.statistics[0], self._batch.part.size)
         masks = self._ties.decode(headers.masks)
         return Exchanged(
             Usage(*headers.usage), gathered, headers.digests, masks, any(facts.has_loader)
@@ -166,6 +173,10 @@ class Join:
         joined = []
         resolved = self._ties.resolve(masks, are_equal)
         has_several = len(resolved) - resolved.count(None) > 1
+        schedule = self._checks.state.schedule
+        if resolved.count(None) < len(resolved):
+            schedule.count_call_with_grad()
+        is_compared = schedule.compares_gradients and ranks > 1
         for index, tokens in enumerate(resolved):
             result, attach = self._outputs.results[index], None
             if tokens is not None:
@@ -174,7 +185,8 @@ class Join:
                     tokens.extend(parameter_token(name, result.sources))
                 factor = ranks / (contributors if result.is_whole else 1) if contributors else 0
                 factor = factor if self._batch.part.size else 0
-                link = _Link(factor, tokens, exchanged.losses_differ)
+                compared = self._subject_of(index) if is_compared else ""
+                link = _Link(factor, tokens, exchanged.losses_differ, compared)
                 attach = partial(self._attach, link)
             received = Received(exchanged.rows[index], exchanged.digests[index], attach)
             joined.append(result.joined(received))
@@ -197,7 +209,15 @@ class Join:
     ) -> list[torch.Tensor]:
         crossing = Exit(self._owner, select, link.factor)
         crossing.averages = link.averages
-        return crossing.attach(values, sources, link.tokens)[0]
+        outputs, token = crossing.attach(values, sources, link.tokens)
+        if link.compared and token.grad_fn is not None:
+            counts = self._checks.state.schedule.counts
+            token.grad_fn.register_prehook(partial(_record, crossing, link.compared, counts))
+        return outputs
+
+    def _subject_of(self, index: int) -> str:
+        function = self._owner.name.partition(".")[2]
+        return f"{path_text('result', self._outputs.paths[index])} of {function}"
 
     def _watch(self, index: int, joined: Any) -> None:
         """Lets a backward pass check the requests for the gradient of a result."""
@@ -212,7 +232,7 @@ class Join:
 
     def _explain(self, error: MismatchError, *, has_cause: bool = False) -> NoReturn:
         """Raises the error of another rank, or one that names a missing value. Collective."""
-        own = dict.fromkeys(self._equal.subjects(), "present")
+        own = dict.fromkeys(self._checks.comparisons.subjects(), "present")
         assert self._batch.gather_descriptions is not None
         described = list(enumerate(self._batch.gather_descriptions(own)))
         if has_cause or (difference := reports.first_difference(described)) is None:
@@ -221,3 +241,11 @@ class Join:
         raise MismatchError(
             f"data_parallel: {name} is {text}. {_SUBJECT_REMEDY}", ranks=ranks
         ) from None
+
+
+@never_compile
+def _record(crossing: Exit, subject: str, counts: Sequence[Counts], gradients: Any) -> None:
+    """A hook of a result's node, which omits the gradients that may differ between the ranks."""
+    if not crossing.averages and enclosing_span() is None:
+        key = f"{crossing.owner.number} {crossing.index}"
+        result_gradients.record(key, subject, gradients, counts)

@@ -15,7 +15,7 @@ from hora.torch.optimizer.backward.rounds import Member
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.usage_errors import is_in_ddp
-from hora.torch.optimizer.replica_check import ReplicaCheck
+from hora.torch.optimizer.replica_check import is_read_by_divided_calls
 from hora.torch_patches.dynamo import never_compile
 from hora.torch_patches.optimizer_steps import patch_steps
 
@@ -51,7 +51,7 @@ def _after_step(optimizer: torch.optim.Optimizer) -> None:
     if not runtime.is_initialized() or runtime.size() == 1:
         return
     local = _local_parameters(optimizer)
-    if not local or ReplicaCheck.is_read_by_divided_calls(set(map(id, local))):
+    if not local or is_read_by_divided_calls(set(map(id, local))):
         return  # the backward pass of a divided call averages them
     if not is_in_ddp(local[0]):
         warn(
