@@ -253,7 +253,7 @@ build-gpu: ## Build for test-gpu and bench-gpu, for this machine's GPU (needs nv
 test-gpu: ## Run the GPU tests: kernels, operations on GPU tensors, compute-sanitizer
 	tools/run_gpu_tests.sh
 
-bench-gpu: ## Run the GPU benchmarks: packing, launch overhead, a training step, host staging
+bench-gpu: ## Run the GPU benchmarks: packing, launch overhead, host staging, steps beside DDP on NCCL
 	tools/run_gpu_benchmarks.sh
 
 ##@ Sanitizers

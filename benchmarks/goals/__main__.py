@@ -27,6 +27,7 @@ from benchmarks.goals import (
     cluster_goals,
     data_parallel_goals,
     gpu_goals,
+    gpu_step_goals,
     host_goals,
     many_core_goals,
     network_goals,
@@ -69,6 +70,7 @@ SUITES = {
     "peer_options": goals_of(peer_option_goals),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
+    "gpu_steps": goals_of(gpu_step_goals),
 }
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
 # The rows that the manual shows, in the order of its tables. They take two to three hours.

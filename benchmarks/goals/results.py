@@ -58,6 +58,11 @@ PARALLEL_DIVIDED = "With `divided`"
 LOADERS = (DDP_ON_GLOO, WHOLE_LOADER, PARALLEL, PARALLEL_DIVIDED)
 NEXT, CALL, TOGETHER = "`next`", "The call", "Together"  # the columns of "loader-simulated"
 DDP_NEXT = "`next` with DDP"
+# The further columns of the steps on GPUs.
+DDP_ON_NCCL = "DDP on NCCL"
+NCCL_BF16 = "… with `bf16_compress_hook`"
+WRAPPED = "`wrap_optimizer`"
+LOSS_INSIDE = f"{DIVIDED} with the loss inside"
 BY_DEFAULT = "By default"  # the columns of another library in the table "peer-options"
 WITH_OPTION = "With the option"
 KEPT = "kept"  # the columns of the table "freed-memory"

@@ -24,20 +24,25 @@ from benchmarks.cluster.ranks import fork_ranks
 from benchmarks.goals import collectives, jobs, models, peers, training_steps
 from benchmarks.goals import parallel_loader_goals as loading
 from benchmarks.goals.algorithm_goals import two_hosts
+from benchmarks.goals.gpu_step_goals import steps_between_hosts
 from benchmarks.goals.many_core_goals import CASES, EIGHT_CORES, STEP, hosts_with_many_cores
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.packing_goals import packed_gradients
 from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    DDP_ON_NCCL,
     DIVIDED,
     EARLIER,
     GLOO_BF16,
     LOADERS,
+    LOSS_INSIDE,
+    NCCL_BF16,
     NO_COMMUNICATION,
     PARALLEL,
     PARALLEL_DIVIDED,
     WITHOUT_TLS,
+    WRAPPED,
 )
 from benchmarks.goals.scaling_goals import compared, scaling_on_switch
 
@@ -142,6 +147,19 @@ def test_packing_goal_measures_weighted_steps_and_the_hook_of_ddp():
     (sent,) = (row.values for row in outcome.tables["packed-bytes"].values())
     assert sent.keys() == {"hora", DIVIDED, DDP_ON_HORA, DDP_ON_GLOO, GLOO_BF16}
     assert sent[GLOO_BF16] / sent[DDP_ON_GLOO] == pytest.approx(0.5, abs=0.1)
+
+
+@pytest.mark.slow
+def test_gpu_step_goal_measures_the_bytes_of_each_variant():
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with Bench(is_quick=True) as bench:
+        outcome = bench.measure(steps_between_hosts, "ResNet-50, 10 Gbit/s")
+    assert not outcome.states & {"FAILED", "incomplete"}
+    (sent,) = (row.values for row in outcome.tables["gpu-links-bytes"].values())
+    assert sent[DDP_ON_NCCL] == pytest.approx(102, abs=6)  # 25.6 million parameters
+    assert sent[NCCL_BF16] / sent[DDP_ON_NCCL] == pytest.approx(0.5, abs=0.05)
+    assert all(10 < sent[name] < sent[DDP_ON_NCCL] for name in (WRAPPED, LOSS_INSIDE, DDP_ON_HORA))
 
 
 def test_learning_curve_counts_the_bytes_of_a_training_that_learns():
