@@ -144,7 +144,8 @@ def alltoall(
         even = torch.full((size,), tensor.shape[0] // size, dtype=torch.int64, device="cpu")
         return torch.ops.hora.alltoall(tensor, even, tensor.shape[0], False, name or "", set_id)[0]
     counts = torch.as_tensor(splits, device="cpu")
-    return torch.ops.hora.alltoall(tensor, counts, -1, False, name or "", set_id)
+    rows, received = torch.ops.hora.alltoall(tensor, counts, -1, False, name or "", set_id)
+    return rows, received.to(splits.device) if isinstance(splits, torch.Tensor) else received
 
 
 def _reduction(name: str | None, op: int, prescale: float, postscale: float) -> tuple[Any, ...]:

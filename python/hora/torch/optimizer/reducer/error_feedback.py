@@ -203,5 +203,5 @@ class ErrorFeedback:
 
 def _as_tensor(values: bytes) -> torch.Tensor:
     if not values:
-        return torch.empty(0)  # frombuffer rejects empty buffers
+        return torch.empty(0, device="cpu")  # frombuffer rejects empty buffers
     return torch.frombuffer(bytearray(values), dtype=torch.float32)
