@@ -244,7 +244,6 @@ ncclResult_t Reduction(const Signature& signature, const void* from, void* to, b
                        ncclComm_t comm, cudaStream_t stream) {
   return Call(signature.name, [&](Simulator& simulator) {
     CheckReady(comm);
-    if (signature.type > ncclBfloat16) simulator.FailUnimplemented("8-bit floats");
     const std::size_t bytes = signature.bytes(), parts = scatters ? comm->size : 1;
     const bool has_output = signature.root < 0 || signature.root == comm->rank;
     Transfer transfer = Collective(signature, comm, stream, Reads(from, parts * bytes),

@@ -109,6 +109,11 @@ at::Tensor ZerosWithStridesOf(const at::Tensor& tensor) {
   return at::zeros({span}, tensor.options()).as_strided(tensor.sizes(), tensor.strides());
 }
 
+// Copies a CPU argument. A Python number stays one, so that it does not widen the computation.
+at::Tensor Snapshot(const at::Tensor& tensor) {
+  return tensor.unsafeGetTensorImpl()->is_wrapped_number() ? tensor : tensor.clone();
+}
+
 // A real operator reads a data-dependent result or size back to the host.
 bool Synchronizes(const c10::OperatorHandle& op) {
   return op.hasTag(at::Tag::data_dependent_output) ||
@@ -231,7 +236,7 @@ class OperatorCall {
     for (const IValue& argument : torch::jit::last(stack, count)) {
       // The program may change a CPU argument after the call.
       kernel.stack.push_back(MapTensors(
-          argument, [&](const at::Tensor& each) { return IsAlias(each) ? each : each.clone(); }));
+          argument, [&](const at::Tensor& each) { return IsAlias(each) ? each : Snapshot(each); }));
       trial.push_back(MapTensors(argument, [&](const at::Tensor& each) {
         return IsAlias(each) ? zeros[each.unsafeGetTensorImpl()] = ZerosWithStridesOf(each) : each;
       }));

@@ -1,6 +1,8 @@
 #include "cuda_simulator/reductions.h"
 
 #include <c10/util/BFloat16.h>
+#include <c10/util/Float8_e4m3fn.h>
+#include <c10/util/Float8_e5m2.h>
 #include <c10/util/Half.h>
 
 #include <algorithm>
@@ -28,6 +30,10 @@ void WithType(ncclDataType_t type, Function function) {
       return function(c10::Half{});
     case ncclBfloat16:
       return function(c10::BFloat16{});
+    case ncclFloat8e4m3:
+      return function(c10::Float8_e4m3fn{});
+    case ncclFloat8e5m2:
+      return function(c10::Float8_e5m2{});
     case ncclFloat32:
       return function(float{});
     case ncclFloat64:
