@@ -9,12 +9,14 @@ are marked ``depends_on_size`` or ``depends_on_backend``.
 from __future__ import annotations
 
 import os
+import sys
 from datetime import timedelta
 
 import pytest
 import torch
 import torch.distributed as dist
 from hora._internal import torch_releases
+from hora.errors import HoraError
 
 ONCE = (pytest.mark.once, pytest.mark.ranks(2), pytest.mark.cpu_only("tests the Python layer"))
 
@@ -62,9 +64,13 @@ def world(group, tmp_path_factory):
         pytest.skip("the torch.distributed backend needs a newer PyTorch")
     folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
     options = {"rank": group.rank(), "world_size": group.size(), "timeout": timedelta(seconds=60)}
-    dist.init_process_group("hora", init_method=f"file://{folder}/file", **options)
-    yield
-    dist.destroy_process_group()
+    with pytest.MonkeyPatch.context() as patch:
+        if torch.get_default_device().type == "cuda":
+            # PyTorch's NCCL backend has other rules. tests/gpu covers the route to it.
+            patch.setenv("HORA_GPU_BACKEND", "staged")
+        dist.init_process_group("hora", init_method=f"file://{folder}/file", **options)
+        yield
+        dist.destroy_process_group()
 
 
 @pytest.fixture(scope="module")
@@ -110,9 +116,26 @@ def servers(group, tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def barrier_after_test(group):
-    """Synchronizes the ranks after each test, so that it cannot disturb the next one."""
+    """Synchronizes the ranks after each test, so that it cannot disturb the next one.
+
+    A test that fails on one rank ends in a stall, which fails the group. The next gets a new one.
+    """
     yield
-    group.barrier()
+    try:
+        group.barrier()
+    except HoraError:
+        group.shutdown()
+        group.init()
+        raise
+
+
+@pytest.fixture
+def racing_script():
+    """For a test that uses a tensor during its operation. The CUDA simulator reports that race."""
+    yield
+    if simulator := sys.modules.get("cuda_simulator"):
+        torch.cuda.synchronize()
+        assert all(each.startswith("race:") for each in simulator.take_violations())
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
@@ -134,7 +157,10 @@ def pytest_configure(config):
     if device_of(config) == "cuda":
         if not torch.cuda.is_available():
             raise pytest.UsageError("--device=cuda: PyTorch finds no GPU")
+        # Modules create tensors during the collection, before the ranks connect.
+        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
         torch.set_default_device("cuda")  # nearly all test tensors use the default device
+        os.environ["JAX_PLATFORMS"] = "cpu"  # JAX would take three quarters of the GPU's memory
     config.addinivalue_line("markers", "cpu_only(reason): not with --device=cuda")
     config.addinivalue_line("markers", "ranks(n): needs n ranks; n > 2 implies depends_on_size")
     config.addinivalue_line("markers", "depends_on_backend: also runs over the other backends")

@@ -9,7 +9,11 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-pytestmark = [pytest.mark.ranks(4), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.ranks(4),
+    pytest.mark.slow,
+    pytest.mark.cpu_only("the text is on the CPU"),
+]
 
 STEPS = 300
 BATCH = 16

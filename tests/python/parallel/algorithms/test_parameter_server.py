@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 import torch
 from hora.errors import MismatchError, UsageError
-from support.operations.rank_values import same_bits
+from support.operations.rank_values import same_bits, seeded
 from torch import nn
 
 pytestmark = pytest.mark.usefixtures("servers")
@@ -40,7 +40,7 @@ class Training:
         named = self.model.named_parameters()
         made = make(self.model.parameters())
         self.optimizer = hvd.DistributedOptimizer(made, named, algorithm=algorithm, **options)
-        self.data = torch.Generator().manual_seed(hvd.rank())
+        self.data = seeded(hvd.rank())
 
     def loss(self):
         inputs = torch.randn(4, 16, generator=self.data)
@@ -175,7 +175,7 @@ def test_state_dict_includes_the_servers_state(hvd, make):
     resumed = Training(hvd, make, hvd.ParameterServer(servers=1))
     resumed.model.load_state_dict(model)
     resumed.optimizer.load_state_dict(state)
-    resumed.data = torch.Generator().manual_seed(hvd.rank())
+    resumed.data = seeded(hvd.rank())
     for _ in range(5):
         resumed.loss()
     assert (resumed.run(5) - expected).abs().max() <= 1e-6

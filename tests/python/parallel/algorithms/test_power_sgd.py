@@ -7,6 +7,7 @@ from itertools import pairwise
 import pytest
 import torch
 from hora.errors import UsageError
+from support.operations.rank_values import seeded
 from torch import nn
 
 
@@ -23,8 +24,8 @@ def same_on_all_ranks(hvd, tensor):
 
 def gradient(rank, low_rank):
     """Returns a rank's gradient: of rank 2 in a subspace common to all ranks, or random."""
-    common = torch.Generator().manual_seed(1)
-    own = torch.Generator().manual_seed(2 + rank)
+    common = seeded(1)
+    own = seeded(2 + rank)
     if not low_rank:
         return torch.randn(30, 20, generator=own)
     left, right = torch.randn(30, 2, generator=common), torch.randn(2, 20, generator=common)

@@ -6,13 +6,13 @@ import pytest
 import torch
 from hora.errors import UsageError
 from hora.torch.elastic.state import shards as module
-from support.operations.rank_values import same_bits
+from support.operations.rank_values import same_bits, seeded
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 
 def data(count):
-    generator = torch.Generator().manual_seed(1)
+    generator = seeded(1)
     return TensorDataset(
         torch.randn(count, 6, generator=generator), torch.randn(count, 3, generator=generator)
     )

@@ -10,6 +10,8 @@ import torch
 from hora.errors import UsageError
 from torch import nn
 
+pytestmark = pytest.mark.cpu_only("tests the loader, whose workers cannot use a GPU")
+
 BATCH = 4
 STEPS = 30
 

@@ -16,6 +16,7 @@ from support.distributed.process_groups import (
     needs_backend_base,
     negotiates_first,
 )
+from support.operations.rank_values import seeded
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp, _functional_collectives, distributed_c10d
 
@@ -462,7 +463,7 @@ def test_training_matches_a_single_process(rank, size, wrapper):
         model = torch.nn.parallel.DistributedDataParallel(model)
     else:
         fsdp = pytest.importorskip("torch.distributed.fsdp")
-        mesh = dist.device_mesh.init_device_mesh("cpu", (size,))
+        mesh = dist.device_mesh.init_device_mesh(inputs.device.type, (size,))
         fsdp.fully_shard(model, mesh=mesh)
     together = _losses(model, inputs[2 * rank : 2 * rank + 2])
     dist.all_reduce(together, op=ReduceOp.AVG)
@@ -483,7 +484,7 @@ def test_codecs_under_ddp(rank, size):
         if codec is not None:
             compress_gradients(model, codec)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        inputs = torch.randn(32, 64, generator=torch.Generator().manual_seed(rank))
+        inputs = torch.randn(32, 64, generator=seeded(rank))
         for _ in range(5):
             optimizer.zero_grad()
             (model(inputs) - inputs[:, :1]).square().mean().backward()

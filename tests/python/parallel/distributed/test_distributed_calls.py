@@ -361,6 +361,7 @@ def test_autograd_and_autocast_do_not_see_collectives(rank, size):
 
 
 @pytest.mark.depends_on_backend
+@pytest.mark.usefixtures("racing_script")
 def test_outputs_are_written_without_a_wait(hvd, rank, size):
     def start():
         lists = [zeros(size), [strided() for _ in range(size)], zeros(size), zeros(size)]

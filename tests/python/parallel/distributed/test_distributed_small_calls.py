@@ -7,6 +7,7 @@ import threading
 import pytest
 import torch
 import torch.distributed as dist
+from support.operations.rank_values import seeded
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world"), pytest.mark.torch_version]
 
@@ -17,7 +18,7 @@ ROOT = 1
 
 
 def blocks_of(rank, count):
-    generator = torch.Generator().manual_seed(count * 100 + rank)
+    generator = seeded(count * 100 + rank)
     return torch.randn(dist.get_world_size(), count, generator=generator)
 
 

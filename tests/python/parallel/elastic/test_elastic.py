@@ -11,7 +11,7 @@ import warnings
 import pytest
 import torch
 from hora.errors import DivergenceWarning
-from support.operations.rank_values import same_bits
+from support.operations.rank_values import device_type, same_bits, seeded
 from torch import nn
 
 pytestmark = pytest.mark.ranks(2)
@@ -42,6 +42,8 @@ def nesterov(parameters):
 @pytest.fixture(params=OPTIONS)
 def start(hvd, servers, request):
     """Returns a function that builds a Training with the parametrized algorithm."""
+    if request.param == "ShardedUpdate" and device_type() != "cpu":
+        pytest.skip("on the CPU only: ShardedUpdate needs CPU memory")
     options = OPTIONS[request.param](hvd)
     reinit(hvd)  # resets the optimizers' sequence numbers
     return lambda: Training(hvd, options)
@@ -67,7 +69,7 @@ class Training:
     def run(self, steps):
         """Trains until ``state.step`` reaches ``steps``."""
         while self.state.step < steps:
-            data = torch.Generator().manual_seed(100 * self.state.step + self.hvd.rank())
+            data = seeded(100 * self.state.step + self.hvd.rank())
             self.optimizer.zero_grad()
             self.model(torch.randn(4, 8, generator=data)).square().mean().backward()
             self.optimizer.step()
@@ -255,7 +257,7 @@ def test_sync_copies_only_the_attributes_that_are_not_per_rank(hvd):
     nn.init.constant_(own.weight, rank)
     state = hvd.elastic.TorchState(
         stream=Stream(rank),
-        generators=[torch.Generator().manual_seed(rank)],
+        generators=[seeded(rank)],
         sampler=torch.utils.data.DistributedSampler(range(8), hvd.size(), rank),
         modules={"own": own},
         marked=rank,
@@ -279,8 +281,8 @@ def test_new_rank_copies_only_positions_that_do_not_identify_a_shard(hvd):
             loader=loaders.StatefulDataLoader(range(99), sampler=sampler),
             own=Stream(rank),
             equal=Stream(0),
-            own_generator=torch.Generator().manual_seed(rank),
-            equal_generator=torch.Generator().manual_seed(0),
+            own_generator=seeded(rank),
+            equal_generator=seeded(0),
             marked=0,
         )
         state.keep_per_rank("marked")

@@ -61,7 +61,7 @@ def test_results_have_the_array_type_of_the_input(hvd, kind):
 
 
 def test_ranks_may_use_different_libraries(hvd):
-    ones = torch.ones(5) if hora.rank() == 0 else numpy.ones(5, "float32")
+    ones = torch.ones(5, device="cpu") if hora.rank() == 0 else numpy.ones(5, "float32")
     actual = hora.allreduce(ones, name="x", op=hora.Sum)
     assert type(actual) is type(ones)
     assert actual.tolist() == [hora.size()] * 5

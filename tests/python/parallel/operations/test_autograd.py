@@ -86,6 +86,7 @@ def test_reducescatter(hvd, x):
     assert torch.equal(total, shares * hvd.size())
 
 
+@pytest.mark.cpu_only("autograd has one thread per GPU, which would wait in the first gradient")
 def test_gradients_match_by_name(hvd):
     xs = [torch.ones(2, requires_grad=True) for _ in range(6)]
     results = [hvd.allreduce(x, op=hvd.Sum, name=f"w{k}") for k, x in enumerate(xs)]

@@ -166,10 +166,17 @@ def _(hvd):
 
 @case("B36 unsupported tensor types")
 def _(hvd):
-    quantized = torch.quantize_per_tensor(torch.ones(2), 0.1, 0, torch.qint8)
+    quantized = torch.quantize_per_tensor(torch.ones(2, device="cpu"), 0.1, 0, torch.qint8)
     nested = torch.nested.nested_tensor([torch.ones(1), torch.ones(2)])
     meta = torch.ones(2, device="meta")
-    for tensor in (torch.eye(2).to_sparse_csr(), quantized, nested, meta, [1.0], "text"):
+    for tensor in (
+        torch.eye(2, device="cpu").to_sparse_csr(),
+        quantized,
+        nested,
+        meta,
+        [1.0],
+        "text",
+    ):
         with pytest.raises(UsageError):
             hvd.allreduce(tensor)
         with pytest.raises(UsageError):

@@ -4,6 +4,7 @@ from copy import deepcopy
 
 import pytest
 import torch
+from support.operations.rank_values import seeded
 
 
 def codecs(hvd):
@@ -19,8 +20,8 @@ def codecs(hvd):
 
 
 def operand(rank, elements=5000, seed=0, dtype=torch.float32):
-    common = torch.randn(elements, generator=torch.Generator().manual_seed(seed))
-    own = torch.randn(elements, generator=torch.Generator().manual_seed(100 * seed + rank + 1))
+    common = torch.randn(elements, generator=seeded(seed))
+    own = torch.randn(elements, generator=seeded(100 * seed + rank + 1))
     return (common + own / 4).to(dtype)
 
 
@@ -109,7 +110,7 @@ def test_unsupported_compression_is_rejected(hvd):
 def model_and_data(rank):
     torch.manual_seed(4)
     model = torch.nn.Sequential(torch.nn.Linear(40, 64), torch.nn.Tanh(), torch.nn.Linear(64, 8))
-    inputs = torch.randn(64, 40, generator=torch.Generator().manual_seed(rank))
+    inputs = torch.randn(64, 40, generator=seeded(rank))
     return model, inputs, inputs[:, :8].sign()
 
 
@@ -239,7 +240,7 @@ def test_checkpoint_contains_the_residuals(hvd):
             parameter.grad = torch.zeros_like(parameter)
         resumed.synchronize()
         for name in arrived:
-            arrived[name] += model.get_parameter(name).grad.flatten()
+            arrived[name] += model.get_parameter(name).grad.flatten().cpu()
         with resumed.skip_synchronize():
             resumed.step()
     for name, error in residuals(resumed).items():

@@ -245,7 +245,7 @@ OPERATORS = {
     "broadcast": lambda x, n: (x, 0, "", 0),
     "allgather": lambda x, n: (x, n * x.shape[0], n, "", 0),
     "reducescatter": lambda x, n: (x, 2, n, "", 1, 1.0, 1.0, 0),
-    "alltoall": lambda x, n: (x, torch.full((n,), 2), x.shape[0], False, "", 0),
+    "alltoall": lambda x, n: (x, torch.full((n,), 2, device="cpu"), x.shape[0], False, "", 0),
 }
 
 

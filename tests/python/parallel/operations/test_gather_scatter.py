@@ -134,7 +134,10 @@ def test_sparse(hvd):
     mean = hvd.sparse_allreduce_async(local, name="s", op=hvd.Average)()
     torch.testing.assert_close(mean.to_dense(), total / hvd.size())
     if hvd.size() > 1:
-        with pytest.raises(MismatchError, match=r"shapes differ.*0 has \[2, 2\].*1 has \[3, 2\]"):
+        shapes = r"shapes differ.*0 has \[2, 2\].*1 has \[3, 2\]"
+        if local.is_cuda:  # the engine compares them, so that the host need not wait
+            shapes = r"disagree on shape.* 0: \[\*, 2, 2\]; .* 1: \[\*, 3, 2\]"
+        with pytest.raises(MismatchError, match=shapes):
             hvd.allreduce(torch.zeros(2 + hvd.rank(), 2).to_sparse())
         with pytest.raises(MismatchError, match="mixed"):
             hvd.allreduce(torch.eye(2).to_sparse() if is_last(hvd) else torch.eye(2), name="mixed")

@@ -59,7 +59,7 @@ def test_unnamed_operations_match_in_order(hvd):
 
 @pytest.mark.depends_on_size
 def test_call_rejected_on_one_rank_keeps_the_ranks_in_step(hvd):
-    for bad in (3.0, torch.ones(1).expand(2), torch.eye(2).to_sparse_csr()):
+    for bad in (3.0, torch.ones(1).expand(2), torch.eye(2, device="cpu").to_sparse_csr()):
         if hvd.rank() == 0:
             with pytest.raises(UsageError):
                 hvd.allreduce_(bad)

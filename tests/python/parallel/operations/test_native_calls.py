@@ -231,6 +231,8 @@ def test_handles(hvd):
         assert isinstance(handle, hvd.Handle)
         assert weakref.ref(handle)() is handle
         assert handle() is handle.wait(timeout=30)
+        if tensor.is_cuda:  # wait() has blocked only the stream
+            torch.cuda.synchronize()
         assert handle.poll() and handle.done()
         assert "done" in repr(handle)
         with pytest.raises(TypeError):

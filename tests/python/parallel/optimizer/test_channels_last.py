@@ -13,6 +13,7 @@ from torch import nn
 
 pytestmark = [pytest.mark.torch_version, pytest.mark.torch_api, pytest.mark.ranks(2)]
 
+SHARES_MEMORY = pytest.mark.cpu_only("ShardedUpdate needs CPU memory")
 STEPS = 3
 FORMATS = {4: torch.channels_last, 5: torch.channels_last_3d}
 # The first shape is the same in both layouts, the second is in both at once, and the last is large.
@@ -68,7 +69,8 @@ def assert_updated(model, scale, rtol=1e-5):
 @pytest.mark.parametrize("has_weights", [False, True])
 @pytest.mark.parametrize(
     ("case", "ranks"),
-    [(case, "all") for case in CASES] + [(case, "first") for case in CASES if case != "sharded"],
+    [(case, ranks) for ranks in ("all", "first") for case in CASES if case != "sharded"]
+    + [pytest.param("sharded", "all", marks=SHARES_MEMORY)],
 )
 def test_gradients_are_averaged(hvd, case, ranks, has_weights):
     model = model_of(ranks == "all" or hvd.rank() == 0)
@@ -83,6 +85,7 @@ def test_gradients_are_averaged(hvd, case, ranks, has_weights):
     assert_same_everywhere(hvd, model)
 
 
+@SHARES_MEMORY
 def test_sharded_update_rejects_different_layouts_on_a_host(hvd):
     model = model_of(hvd.rank() == 0, SHAPES[:1])
     with pytest.raises(MismatchError, match="different memory formats"):
@@ -92,6 +95,7 @@ def test_sharded_update_rejects_different_layouts_on_a_host(hvd):
 @pytest.mark.parametrize(
     "case", ["step", "copies", "copies on one rank", "views", "wrapped", "wrapped in place"]
 )
+@pytest.mark.cpu_only("tests/cuda_simulator counts the work of a step on GPUs")
 def test_step_runs_no_python_code_per_gradient(hvd, case):
     def lines_of_step(count):
         gc.collect()  # other optimizers would add work

@@ -89,6 +89,7 @@ def test_operation_that_keeps_the_reduced_values_is_no_change(hvd):
     assert weight.tolist() == [-hvd.size()] * 4
 
 
+@pytest.mark.usefixtures("racing_script")
 def test_clipping_error_names_step_in_backward(hvd):
     model = small_model()
     optimizer = wrapped(hvd, model, step_in_backward=True)

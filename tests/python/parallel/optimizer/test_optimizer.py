@@ -257,6 +257,7 @@ def test_bfloat16_gradients_are_averaged(hvd):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.usefixtures("racing_script")
 def test_further_pass_through_a_reduction_in_place_raises(hvd):
     weight = nn.Parameter(torch.zeros(4))
     sgd = torch.optim.SGD([weight], lr=1)

@@ -173,6 +173,8 @@ def pairwise_mean(values):
 def test_every_algorithm_tracks_a_replaced_parameter(hvd, name, was_frozen):
     """Without zero_grad(), the optimizer first notices the replacement in step()."""
     old, kept, new = (nn.Parameter(torch.zeros(rows, 4)) for rows in (3, 4, 5))
+    if name == "ShardedUpdate" and old.is_cuda:
+        pytest.skip("on the CPU only: ShardedUpdate needs CPU memory")
     old.requires_grad_(not was_frozen)
     sgd = torch.optim.SGD([old, kept], lr=1.0)
     optimizer = hvd.DistributedOptimizer(sgd, **ALGORITHMS[name](hvd))
@@ -340,6 +342,7 @@ def test_error_names_a_second_optimizer_that_sums(hvd):
     second.step()
 
 
+@pytest.mark.usefixtures("racing_script")
 def test_error_names_reentrant_checkpointing(hvd):
     layer = nn.Linear(4, 4)
     optimizer = wrapped(hvd, layer, overlap=True, gradient_as_bucket_view=True)
@@ -352,6 +355,7 @@ def test_error_names_reentrant_checkpointing(hvd):
         optimizer.synchronize()
 
 
+@pytest.mark.usefixtures("racing_script")
 def test_error_names_a_hook_registered_late(hvd):
     model = network(WIDTHS)
     optimizer = wrapped(hvd, model, overlap=True, gradient_as_bucket_view=True)
@@ -367,6 +371,7 @@ def test_error_names_a_hook_registered_late(hvd):
 
 
 @pytest.mark.parametrize("is_in_place", [False, True])
+@pytest.mark.usefixtures("racing_script")
 def test_message_names_ddp(hvd, tmp_path, is_in_place):
     torch.distributed.init_process_group(
         "gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1

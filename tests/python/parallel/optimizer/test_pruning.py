@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from hora.errors import MismatchError
+from support.operations.rank_values import seeded
 from support.training.networks import network
 from torch.nn.utils import prune
 
@@ -19,7 +20,7 @@ def wrapped(hvd, model, **options):
 def steps(hvd, model, optimizer, count=2):
     """Trains and returns the bytes submitted per step."""
     before = hvd.metrics()["submitted_bytes"]
-    inputs = torch.randn(16, 40, generator=torch.Generator().manual_seed(hvd.rank()))
+    inputs = torch.randn(16, 40, generator=seeded(hvd.rank()))
     for _ in range(count):
         optimizer.zero_grad()
         (model(inputs) - inputs[:, :8]).square().mean().backward()

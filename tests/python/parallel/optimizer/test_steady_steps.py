@@ -11,6 +11,8 @@ import torch
 from support.training import steady_steps
 from torch.utils.checkpoint import checkpoint
 
+COMPARES_GRADIENTS = pytest.mark.cpu_only("reading GPU gradients would make the host wait")
+SENDS_COPIES = pytest.mark.cpu_only("GPU gradients are sent in buckets")
 # The number of votes in a step of each loop.
 VOTES = {
     "plain": 2,
@@ -36,6 +38,7 @@ def _without_other_optimizers():
 
 
 @pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.cpu_only("tests/cuda_simulator counts the work of a step on GPUs")
 def test_step_runs_no_python_code_per_gradient(hvd, overlap):
     for loop in VOTES:
         small, large = (steady_steps.python_lines(loop, blocks, overlap) for blocks in (2, 6))
@@ -70,6 +73,7 @@ class NoisyWrapper:
 @pytest.mark.parametrize(
     "case", ["before step", "after unscale", "subclass", "wrapper", "patch", "one rank unscales"]
 )
+@COMPARES_GRADIENTS
 def test_scaler_step_averages_a_term_that_each_rank_adds(hvd, case):
     parameter = torch.nn.Parameter(torch.zeros(2))
     optimizer = torch.optim.SGD([parameter], lr=1)
@@ -98,6 +102,7 @@ def test_scaler_step_averages_a_term_that_each_rank_adds(hvd, case):
     assert parameter.tolist() == pytest.approx([-3 * (1 + (hvd.size() - 1) / 2)] * 2)
 
 
+@COMPARES_GRADIENTS
 def test_replicas_stay_equal_with_different_loss_scales(hvd):
     training = steady_steps.Training(1)
     training.scaler = torch.amp.GradScaler("cpu", init_scale=2 ** (1 + hvd.rank()))
@@ -107,6 +112,7 @@ def test_replicas_stay_equal_with_different_loss_scales(hvd):
     assert torch.equal(weights, hvd.broadcast(weights, 0))
 
 
+@COMPARES_GRADIENTS
 def test_step_after_one_that_the_scaler_has_skipped_compares_the_gradients(hvd):
     parameter = torch.nn.Parameter(torch.zeros(2))
     optimizer = torch.optim.SGD([parameter], lr=1)
@@ -135,10 +141,12 @@ def submitted_during_pass(hvd, width, is_checkpointed=False):
 
 
 @pytest.mark.parametrize(("width", "expected"), [(4, 0), (192, 4), (256, 5)])
+@SENDS_COPIES
 def test_hooks_send_gradients_once_they_have_256_kib(hvd, width, expected):
     assert submitted_during_pass(hvd, width) == [5, expected, expected]
 
 
+@SENDS_COPIES
 def test_nested_pass_finds_all_earlier_gradients_in_flight(hvd):
     assert submitted_during_pass(hvd, 4, is_checkpointed=True) == [5, 5, 5]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import random
 import re
 from contextlib import suppress
@@ -85,6 +86,8 @@ def run_block(hvd, servers, tmp_path, monkeypatch):
 def test_example(hvd, run_block, block):
     if "_reconfigure" in block.text and not hasattr(dist, "_reconfigure"):
         pytest.skip("needs PyTorch 2.14")
+    if "graph.replay()" in block.text and "CUDA_SIMULATOR_DIRECTORY" in os.environ:
+        pytest.skip("the CUDA simulator replays no graph")
     if "torchdata" in block.text:
         pytest.importorskip("torchdata")
     names = (env := run_block(block)).names

@@ -115,11 +115,12 @@ class ExampleEnv:
         used = []
         with torch.cuda.stream(side):  # PyTorch requires a warm-up pass before a capture
             self.loss_of(model(images), labels).backward()
+        gradient = torch.ones(3, device="cuda")
         torch.cuda.synchronize()
         model.zero_grad(set_to_none=True)
         self.names |= {
             "images": images, "labels": labels, "graph": torch.cuda.CUDAGraph(),
-            "side": side, "other": torch.cuda.Stream(), "gradient": torch.ones(3, device="cuda"),
+            "side": side, "other": torch.cuda.Stream(), "gradient": gradient,
             "use": used.append, "used": used,
         }  # fmt: skip
 
