@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import copy
+import os
+
 import pytest
 import torch
+import torch.distributed as dist
 from torch.utils._python_dispatch import TorchDispatchMode
 
 pytestmark = pytest.mark.ranks(2)
@@ -22,6 +26,7 @@ LAYOUTS = {
         (torch.float32, "row-major", 0, torch.float32),
         (torch.float32, "channels-last", 1, None),
         (torch.float16, "channels-last", 3, torch.float32),
+        (torch.float16, "row-major", 1, torch.float32),
         (torch.bfloat16, "row-major", 3, torch.bfloat16),
     ],
     ids=str,
@@ -61,19 +66,138 @@ def test_results_equal_those_of_one_process(hvd, dtype, layout, first_rows, para
     )
 
 
-def test_only_fused_operators_read_the_activations(hvd):
-    inputs = torch.randn(4, 3, 8, 8, device="cuda").half().requires_grad_()
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("gradient_layout", ["row-major", "channels-last"])
+@pytest.mark.parametrize("layout", ["row-major", "channels-last"])
+def test_gradients_of_16_bits_are_summed_in_32_bits(hvd, dtype, layout, gradient_layout):
+    torch.manual_seed(0)
+    whole = torch.randn(2 * hvd.size(), 2, 32, 32).to(dtype)
+    gradient = (500 * (whole + torch.rand(whole.shape))).to(dtype)  # the sums exceed 65504
+    norm, reference = hvd.SyncBatchNorm(2, device="cuda"), torch.nn.BatchNorm2d(2).double()
+    own = slice(2 * hvd.rank(), 2 * hvd.rank() + 2)
+    inputs = LAYOUTS[layout](whole[own].cuda()).requires_grad_()
+    norm(inputs).backward(LAYOUTS[gradient_layout](gradient[own].cuda()))
+    whole = whole.double().requires_grad_()
+    reference(whole).backward(gradient.double())
+    for found, expected in zip(norm.parameters(), reference.parameters(), strict=True):
+        total = hvd.allreduce(found.grad, op=hvd.Sum).cpu().double()
+        torch.testing.assert_close(total, expected.grad, rtol=1e-5, atol=0)
+    torch.testing.assert_close(inputs.grad.cpu().double(), whole.grad[own], rtol=1e-2, atol=1e-2)
+
+
+@pytest.mark.parametrize("momentum", [0.1, None])
+@pytest.mark.parametrize("rows", [0, 1, 3])
+def test_ranks_without_rows_get_the_statistics_of_one_process(hvd, rows, momentum):
+    torch.manual_seed(0)
+    whole = torch.randn(rows, 3, 4) + 2
+    reference = torch.nn.BatchNorm1d(3, momentum=momentum)
+    norm = hvd.convert_sync_batchnorm(copy.deepcopy(reference)).cuda()
+    is_last = hvd.rank() == hvd.size() - 1
+    for _ in range(2):
+        output = norm(whole[: rows * is_last].cuda().requires_grad_())
+        output.sum().backward()
+        torch.testing.assert_close(output.cpu(), reference(whole)[: rows * is_last])
+    torch.testing.assert_close(norm.state_dict(), reference.state_dict(), check_device=False)
+    gathered = hvd.allgather(torch.cat([norm.running_mean, norm.running_var])[None])
+    assert (gathered == gathered[0]).all()
+
+
+@pytest.mark.parametrize("shape", [(1, 3, 4), (1, 3)], ids=["several values", "one value"])
+def test_repeated_row_does_not_count(hvd, shape):
+    torch.manual_seed(0)
+    row = torch.randn(shape)
+    norm = hvd.SyncBatchNorm(3, momentum=1.0, device="cuda")
+    inputs = row.cuda().requires_grad_()
+    hvd.data_parallel(norm)(inputs).sum().backward()
+    values = row.view(3, -1)
+    torch.testing.assert_close(norm.running_mean.cpu(), values.mean(1))
+    expected = values.var(1) if len(shape) > 2 else torch.zeros(3)
+    torch.testing.assert_close(norm.running_var.cpu(), expected)
+    assert inputs.grad.abs().max() < 1e-3
+
+
+def test_running_statistics_of_16_bits_allow_large_counts(hvd):
+    norm = hvd.SyncBatchNorm(1, momentum=1.0, device="cuda", dtype=torch.float16)
+    norm(torch.full((2, 1, 40_000), float(hvd.rank()), device="cuda").half())
+    assert norm.running_mean.item() == (hvd.size() - 1) / 2
+
+
+WITHOUT_KERNEL = "_unsafe_view", "resize_", "set_"
+
+
+class Operators(TorchDispatchMode):
+    """Records each operator that launches a kernel, with the size of its first argument."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = []
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        result = operator(*args, **(kwargs or {}))
+        name = operator.overloadpacket.__name__
+        results = result if isinstance(result, tuple) else [result]
+        is_on_gpu = any(torch.is_tensor(each) and each.is_cuda for each in results)
+        if is_on_gpu and not (operator.is_view or "empty" in name or name in WITHOUT_KERNEL):
+            self.calls.append((name, args[0].numel() if torch.is_tensor(args[0]) else 0))
+        return result
+
+
+def step_of(norm, dtype, layout):
+    """Returns a function that makes a forward and a backward pass."""
+    inputs = LAYOUTS[layout](torch.randn(4, 3, 8, 8, device="cuda").to(dtype)).requires_grad_()
     gradient = torch.ones_like(inputs)
-    norm = hvd.SyncBatchNorm(3, device="cuda")
-    names = []
+    return lambda: torch.autograd.grad(norm(inputs), [inputs, *norm.parameters()], gradient)
 
-    class Recorder(TorchDispatchMode):
-        def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
-            is_large = any(getattr(each, "shape", None) == inputs.shape for each in args)
-            if is_large and not operator.is_view:
-                names.append(operator.overloadpacket.__name__.removeprefix("batch_norm_"))
-            return operator(*args, **(kwargs or {}))
 
-    with Recorder():
-        torch.autograd.grad(norm(inputs), inputs, gradient)
+@pytest.fixture
+def pytorch_layer(hvd, tmp_path):
+    """PyTorch's synchronized layer, on NCCL if each rank has a GPU."""
+    store = f"file://{hvd.broadcast_object(str(tmp_path), 0)}/store"
+    dist.init_process_group("hora", init_method=store, rank=hvd.rank(), world_size=hvd.size())
+    yield torch.nn.SyncBatchNorm(3, device="cuda")
+    torch.cuda.synchronize()
+    dist.destroy_process_group()
+
+
+FORMATS = [
+    (torch.float32, "row-major"),
+    (torch.float16, "row-major"),
+    (torch.bfloat16, "channels-last"),
+]
+
+
+@pytest.mark.parametrize(("dtype", "layout"), FORMATS, ids=str)
+def test_only_fused_operators_read_the_activations(hvd, dtype, layout):
+    step = step_of(hvd.SyncBatchNorm(3, device="cuda"), dtype, layout)
+    with Operators() as operators:
+        step()
+    names = [name.removeprefix("batch_norm_") for name, size in operators.calls if size == 768]
     assert names == ["stats", "elemt", "backward_reduce", "backward_elemt"]
+
+
+def test_layer_runs_no_more_operators_than_that_of_pytorch(hvd, pytorch_layer):
+    for dtype, layout in FORMATS:
+        counts = []
+        for norm in hvd.SyncBatchNorm(3, device="cuda"), pytorch_layer:
+            step = step_of(norm, dtype, layout)
+            step()
+            with Operators() as operators:
+                step()
+            counts.append(len(operators.calls))
+        assert 0 < counts[0] <= counts[1], (dtype, layout)
+
+
+def test_layer_launches_no_more_kernels_than_that_of_pytorch(hvd, pytorch_layer):
+    if "CUDA_SIMULATOR_DIRECTORY" in os.environ:
+        pytest.skip("the profiler sees no kernels on simulated GPUs")
+    for dtype, layout in FORMATS:
+        counts = []
+        for norm in hvd.SyncBatchNorm(3, device="cuda"), pytorch_layer:
+            step = step_of(norm, dtype, layout)
+            step()
+            torch.cuda.synchronize()
+            with torch.profiler.profile() as profile:
+                step()
+                torch.cuda.synchronize()
+            counts.append(sum(each.device_type.name == "CUDA" for each in profile.events()))
+        assert 0 < counts[0] <= counts[1], (dtype, layout)

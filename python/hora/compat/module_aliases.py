@@ -28,7 +28,7 @@ _OLD_PATHS = {
     "hora.torch.algorithms.server_update_rules": "torch.algorithms.server_rules",
     "hora.torch.algorithms.sharded.sharded_update": "torch.algorithms.shard_obstacles",
     "hora.torch.algorithms.synced_parameters": "torch.algorithms.shared_parameters",
-    "hora.torch.batch_statistics_eager": "torch.uncompiled",
+    "hora.torch.batch_statistics": "torch.uncompiled",
     "hora.torch.compat.optimizers_0_1": (
         "torch.adasum_optimizer torch.in_backward_optimizer torch.optimizer.by_strategy"
     ),

@@ -10,18 +10,19 @@ from types import MethodType
 from typing import Any
 
 import torch
-from torch.compiler import is_dynamo_compiling
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 from typing_extensions import TypeVar
 
+from hora import runtime
 from hora._internal.script_warnings import warn
 from hora.core.ops import SequenceCounter
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
-from hora.torch.batch_norm_scope import gets_part, register_copy, register_layer
-from hora.torch.batch_statistics import sync_normalize
+from hora.torch.batch_norm_scope import evaluates_part, gets_part, register_copy, register_layer
+from hora.torch.batch_statistics import Layer, RunningBuffers, sync_normalize
+from hora.torch_patches.dynamo import compile_only_inlined, never_compile
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
 
@@ -40,7 +41,8 @@ class SyncBatchNorm(_BatchNorm):
     The input is a floating-point tensor of shape ``[N, C, …]``, where ``N`` may differ between
     ranks and may be 0. The output has the same shape and dtype. In training mode, all ranks of
     ``process_set`` must run the same forward and backward passes in the same order. In ``eval()``
-    mode there is no communication. The other arguments are those of ``torch.nn.BatchNorm2d``.
+    mode, only a layer without running statistics communicates: in a divided call, and in a loop
+    over ``wrap_loader`` under ``no_grad``. The other arguments are those of ``BatchNorm2d``.
 
     The input gradient accounts for all ranks. The gradients of ``weight`` and ``bias`` are local,
     for ``DistributedOptimizer`` to reduce. A second derivative through the synchronized statistics
@@ -68,7 +70,8 @@ class SyncBatchNorm(_BatchNorm):
         device: Any = None,
         dtype: Any = None,
     ) -> None:
-        super().__init__(num_features, eps, momentum, affine, track_running_stats, device, dtype)
+        arguments = num_features, eps, momentum, affine, track_running_stats
+        super().__init__(*arguments, device=device, dtype=dtype)
         self.process_set = process_set
         self._name: str | None = None
         register_layer(self)
@@ -84,9 +87,18 @@ class SyncBatchNorm(_BatchNorm):
         register_copy(result, self)
         return result
 
-    def _synchronizes(self) -> bool:
-        return self.training and rank_in_set(self.process_set)[1] > 1 and gets_part(self)
+    @compile_only_inlined
+    def _may_synchronize(self) -> bool:
+        """Returns whether the batch has to be normalized, on several ranks. Breaks no graph."""
+        lacks_statistics = self.running_mean is None and self.running_var is None
+        return (self.training or lacks_statistics) and runtime.size() > 1
 
+    def _synchronizes(self) -> bool:
+        if not (self.training or evaluates_part()) or rank_in_set(self.process_set)[1] == 1:
+            return False
+        return not self.training or gets_part(self)
+
+    @compile_only_inlined
     def _check_input_dim(self, input: torch.Tensor) -> None:
         if input.dim() < 2 or input.shape[1] != self.num_features:
             raise UsageError(
@@ -94,20 +106,28 @@ class SyncBatchNorm(_BatchNorm):
                 f"…], not {list(input.shape)}"
             )
 
+    @compile_only_inlined
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """Normalizes ``input`` per channel. Updates the running statistics in training mode."""
+        if self._may_synchronize():
+            return self._forward_on_several_ranks(input)
+        return _BatchNorm.forward(self, input)  # super() may be PyTorch's synchronized layer
+
+    @never_compile
+    def _forward_on_several_ranks(self, input: torch.Tensor) -> torch.Tensor:
         if not self._synchronizes():
-            return super().forward(input)
+            return _BatchNorm.forward(self, input)
         self._check_input_dim(input)
-        result, mean, variance = self._sync_batch_norm(input, self.weight, self.bias, self.eps)
-        if self.track_running_stats:
-            assert self.num_batches_tracked is not None
-            self.num_batches_tracked.add_(1)
-            factor: float | torch.Tensor | None = self.momentum
-            if factor is None:
-                factor = self.num_batches_tracked.double().reciprocal()
-            _update_running_stat(self.running_mean, mean, factor)
-            _update_running_stat(self.running_var, variance, factor)
+        running, batches = RunningBuffers(None, None, 0.0), None
+        if self.training and self.track_running_stats:
+            batches = self.num_batches_tracked
+            momentum: float | torch.Tensor | None = self.momentum
+            if momentum is None:
+                momentum = 0.0 if batches is None else (batches + 1).double().reciprocal()
+            running = RunningBuffers(self.running_mean, self.running_var, momentum)
+        result = self._sync_batch_norm(input, self.weight, self.bias, self.eps, running)
+        if batches is not None:
+            batches.add_(1)
         return result
 
     def _sync_batch_norm(
@@ -116,25 +136,39 @@ class SyncBatchNorm(_BatchNorm):
         weight: torch.Tensor | None,
         bias: torch.Tensor | None,
         eps: float,
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Returns the normalized input and the mean and unbiased variance over all ranks."""
+        running: RunningBuffers,
+    ) -> torch.Tensor:
+        """Normalizes with the statistics of all ranks, and updates ``running``. Collective."""
         name = self._name if self._group == _counter.reset_count else None
         is_new, name = name is None, name or f"SyncBatchNorm.{_counter.peek()}"
-        normalize = sync_normalize
-        if is_dynamo_compiling():
-            from hora.torch.batch_statistics_eager import sync_normalize as normalize
-        result, mean, variance, count = normalize(input, weight, bias, eps, name, self.process_set)
+        result = sync_normalize(input, weight, bias, Layer(name, self.process_set, eps, running))
         if is_new:  # only now, because an error may have kept another rank from reaching the layer
             self._name, self._group = name, _counter.reset_count
             _counter.next()
-        return result, mean, variance * (count / (count - 1).clamp(min=1))
+        return result
 
 
-def _update_running_stat(
-    running: torch.Tensor | None, current: torch.Tensor, factor: float | torch.Tensor
-) -> None:
-    if running is not None:
-        running.lerp_(current.to(running.dtype), factor)
+# Scripts find their layers with isinstance, for example to freeze them. Pickles refer to the names.
+class SyncBatchNorm1d(SyncBatchNorm, torch.nn.BatchNorm1d):
+    """A converted ``BatchNorm1d``."""
+
+
+class SyncBatchNorm2d(SyncBatchNorm, torch.nn.BatchNorm2d):
+    """A converted ``BatchNorm2d``."""
+
+
+class SyncBatchNorm3d(SyncBatchNorm, torch.nn.BatchNorm3d):
+    """A converted ``BatchNorm3d``."""
+
+
+class ConvertedSyncBatchNorm(SyncBatchNorm, torch.nn.SyncBatchNorm):
+    """A converted ``torch.nn.SyncBatchNorm``."""
+
+
+_CONVERTED_CLASSES: dict[type, type[SyncBatchNorm]] = {
+    each.__bases__[1]: each
+    for each in (SyncBatchNorm1d, SyncBatchNorm2d, SyncBatchNorm3d, ConvertedSyncBatchNorm)
+}
 
 
 class _CustomForwardMixin:
@@ -144,6 +178,7 @@ class _CustomForwardMixin:
     whether it calls ``super().forward`` or ``torch.nn.functional.batch_norm``.
     """
 
+    @compile_only_inlined
     def forward(self, input: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         assert isinstance(self, SyncBatchNorm)
         return _forward_given(self, super().forward, input, *args, **kwargs)  # type: ignore[misc]
@@ -152,10 +187,20 @@ class _CustomForwardMixin:
         return _unpickled, (type(self).__mro__[2],), self.__dict__
 
 
+@compile_only_inlined
 def _forward_given(
     module: SyncBatchNorm, forward: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
     """Calls a custom ``forward`` with ``batch_norm`` synchronized. Pickles refer to this name."""
+    if module._may_synchronize():
+        return _forward_given_on_several_ranks(module, forward, *args, **kwargs)
+    return forward(*args, **kwargs)
+
+
+@never_compile
+def _forward_given_on_several_ranks(
+    module: SyncBatchNorm, forward: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Any:
     if not module._synchronizes():
         return forward(*args, **kwargs)
     with _SyncBatchNormMode(module):
@@ -195,16 +240,14 @@ class _SyncBatchNormMode(TorchFunctionMode):
             return torch.nn.functional.batch_norm(
                 input, running_mean, running_var, weight, bias, training, momentum, eps
             )
-        result, mean, variance = self._module._sync_batch_norm(input, weight, bias, eps)
-        _update_running_stat(running_mean, mean, momentum)
-        _update_running_stat(running_var, variance, momentum)
-        return result
+        running = RunningBuffers(running_mean, running_var, momentum)
+        return self._module._sync_batch_norm(input, weight, bias, eps, running)
 
 
 @cache
 def _synchronized_class(kind: type) -> type[SyncBatchNorm]:
     if kind.__module__ == _BatchNorm.__module__:
-        return SyncBatchNorm
+        return _CONVERTED_CLASSES.get(kind, SyncBatchNorm)
     return type(f"Sync{kind.__name__}", (_CustomForwardMixin, kind, SyncBatchNorm), {})
 
 
@@ -215,20 +258,22 @@ def _unpickled(kind: type) -> SyncBatchNorm:
 def convert_sync_batchnorm(
     module: torch.nn.Module, process_set: ProcessSet | None = None
 ) -> Model | Any:
-    """Replaces every ``BatchNorm*d`` in a model with ``SyncBatchNorm``.
+    """Turns every ``BatchNorm*d`` in a model into a ``SyncBatchNorm``.
 
-    Parameters and buffers remain the same objects, so an existing optimizer stays valid. Hooks,
-    attributes and the ``forward`` of a ``BatchNorm*d`` subclass are preserved.
+    Each layer remains the same object, and an instance of its class. It keeps its parameters,
+    buffers, hooks and attributes, and the ``forward`` of a subclass.
 
     Args:
-        module: The model, which is modified in place.
+        module: The model or layer, which is modified in place.
         process_set: The ranks that share statistics. Defaults to all ranks.
 
     Returns:
-        ``module``, or its replacement if ``module`` is itself a ``BatchNorm*d``.
+        ``module``.
     """
-    chosen = global_process_set if process_set is None else process_set
-    return _convert_tree(module, chosen, {})
+    for layer in torch.nn.Module.modules(module):
+        if isinstance(layer, _BatchNorm) and not isinstance(layer, SyncBatchNorm):
+            _convert_layer(layer, global_process_set if process_set is None else process_set)
+    return module
 
 
 def warn_of_local_layers(named_modules: Iterable[tuple[str, torch.nn.Module]]) -> None:
@@ -236,7 +281,8 @@ def warn_of_local_layers(named_modules: Iterable[tuple[str, torch.nn.Module]]) -
     dist = torch.distributed
     has_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
     for name, layer in () if has_group else named_modules:
-        if isinstance(layer, torch.nn.SyncBatchNorm) and layer.training:
+        is_converted = isinstance(layer, SyncBatchNorm)
+        if isinstance(layer, torch.nn.SyncBatchNorm) and layer.training and not is_converted:
             warn(
                 f"wrap_optimizer: {repr(name) if name else 'the model'} is a "
                 "torch.nn.SyncBatchNorm, but torch.distributed has no process group with the other "
@@ -247,51 +293,20 @@ def warn_of_local_layers(named_modules: Iterable[tuple[str, torch.nn.Module]]) -
             return
 
 
-def _convert_tree(
-    module: torch.nn.Module, process_set: ProcessSet, converted: dict[int, torch.nn.Module]
-) -> torch.nn.Module:
-    if id(module) in converted:
-        return converted[id(module)]
-    result = module
-    if isinstance(module, _BatchNorm) and not isinstance(module, SyncBatchNorm):
-        result = _convert_layer(module, process_set)
-    converted[id(module)] = result
-    for name, child in list(module._modules.items()):
-        if child is not None:
-            setattr(result, name, _convert_tree(child, process_set, converted))
-    return result
-
-
-def _convert_layer(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm:
-    if any(is_lazy(value) for value in (*module.parameters(), *module.buffers())):
+def _convert_layer(layer: _BatchNorm, process_set: ProcessSet) -> None:
+    if any(is_lazy(value) for value in (*layer.parameters(), *layer.buffers())):
         raise UsageError("a lazy BatchNorm has no parameters yet; run one forward pass first")
-    original: type = type(module)
-    kind = _synchronized_class(original)
-    result = kind.__new__(kind)
-    # The hook dictionaries are shared with the original, so existing handles can remove hooks.
-    result.__dict__.update(module.__dict__)
-    for attribute in ("_parameters", "_buffers", "_modules"):
-        result.__dict__[attribute] = module.__dict__[attribute].copy()
-    result._compiled_call_impl = None  # bound to the original; the user may compile() again
-    for name, value in module.__dict__.items():
-        if (rebound := _rebind(value, module, result)) is not value:
-            result.__dict__[name] = rebound
-    if "forward" in module.__dict__:
-        result.__dict__["forward"] = partial(_forward_given, result, result.forward)
-    result.process_set = process_set
-    result._name = None
-    register_layer(result, module)
-    return result
-
-
-def _rebind(value: Any, module: _BatchNorm, result: SyncBatchNorm) -> Any:
-    """Rebinds a method set on ``module`` itself, such as an accelerate hook, to ``result``."""
-    if isinstance(value, MethodType) and value.__self__ is module:
-        name = value.__func__.__name__
-        if value.__func__ is getattr(type(module), name, None):
-            return MethodType(getattr(type(result), name), result)
-        return MethodType(value.__func__, result)
-    if isinstance(value, partial) and any(arg is module for arg in value.args):
-        args = [result if arg is module else arg for arg in value.args]
-        return partial(value.func, *args, **value.keywords)
-    return value
+    original: type = type(layer)
+    replaced = MethodType(type(layer).forward, layer)
+    layer.__class__ = _synchronized_class(original)
+    assert isinstance(layer, SyncBatchNorm)
+    attributes = layer.__dict__
+    for name, value in attributes.items():
+        # A hook, such as one of Accelerate, stores the method that it replaces.
+        if isinstance(value, MethodType) and value == replaced:
+            attributes[name] = MethodType(type(layer).forward, layer)
+    if "forward" in attributes:
+        attributes["forward"] = partial(_forward_given, layer, layer.forward)
+    layer.process_set = process_set
+    layer._name = None
+    register_layer(layer)

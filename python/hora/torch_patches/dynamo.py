@@ -39,11 +39,20 @@ def never_compile_frame(function: _Function) -> _Function:
     if _NEEDS_WRAPPER:
         disable: Any = torch._disable_dynamo  # type: ignore[attr-defined]
         return cast("_Function", disable(function, recursive=False))
-    actions = _eval_frame._FrameAction
-    _eval_frame.set_code_exec_strategy(
-        function.__code__, _eval_frame._FrameExecStrategy(actions.SKIP, actions.DEFAULT)
-    )
     function._torchdynamo_disable = True  # type: ignore[attr-defined]
+    return compile_only_inlined(function)
+
+
+def compile_only_inlined(function: _Function) -> _Function:
+    """Makes Dynamo trace ``function`` as a part of its caller, but never as a frame of its own.
+
+    Dynamo treats the layers of ``torch.nn`` like this, because each instance would need a graph.
+    """
+    if not _NEEDS_WRAPPER:
+        actions = _eval_frame._FrameAction
+        _eval_frame.set_code_exec_strategy(
+            function.__code__, _eval_frame._FrameExecStrategy(actions.SKIP, actions.DEFAULT)
+        )
     return function
 
 

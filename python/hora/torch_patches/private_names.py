@@ -142,9 +142,7 @@ NAMES = {
         "torch.autograd.graph.Node": "_input_metadata",
         "torch.autograd.Variable": "_execution_engine.queue_callback",
         "torch.cuda": "_sleep",
-        "torch.nn.Module()": """
-            _buffers _compiled_call_impl _metadata _modules _non_persistent_buffers_set
-            _parameters""",
+        "torch.nn.Module()": "_buffers _metadata _modules _non_persistent_buffers_set _parameters",
         "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
         "torch.optim.Optimizer()": """
             _optimizer_load_state_dict_post_hooks _optimizer_load_state_dict_pre_hooks

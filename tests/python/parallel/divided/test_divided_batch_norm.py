@@ -224,6 +224,53 @@ def test_whole_batches_after_a_validation_on_parts_count_once(hvd):
         pair.check(pair.model, whole)
 
 
+@pytest.mark.parametrize("found_by", ["class", "earlier reference"])
+def test_frozen_layer_stays_frozen(hvd, found_by):
+    model = network()
+    layers = [model[1]]
+    pair = Pair(hvd, model)
+    if found_by == "class":
+        layers = [each for each in model.modules() if isinstance(each, nn.BatchNorm1d)]
+    for each in *layers, pair.original[1]:
+        each.eval()
+    pair.check(hvd.data_parallel(model), rows(5))
+
+
+@pytest.mark.parametrize("kind", [nn.BatchNorm1d, ActivatedNorm])
+def test_layer_without_running_statistics_evaluates_like_one_process(hvd, kind):
+    pair = Pair(hvd, network(partial(kind, track_running_stats=False)).eval())
+    samples = rows(2 * hvd.size() + 1)
+    pair.check(hvd.data_parallel(pair.model), samples)
+    with torch.no_grad():
+        if hvd.rank() == 0:
+            torch.testing.assert_close(pair.model(samples), pair.original(samples))
+        loader = hvd.wrap_loader(DataLoader(samples, len(samples)))
+        for part in loader:
+            torch.testing.assert_close(loader.gather(pair.model(part)), pair.original(samples))
+
+
+def test_one_rank_evaluates_alone_in_a_training_loop(hvd):
+    pair = Pair(hvd, network(partial(nn.BatchNorm1d, track_running_stats=False)).eval())
+    for part in hvd.wrap_loader(DataLoader(rows(3 * hvd.size()), 3 * hvd.size())):
+        with torch.no_grad():
+            if hvd.rank() == 0:
+                torch.testing.assert_close(pair.model(part), pair.original(part))
+
+
+class PositiveRowsNorm(nn.BatchNorm1d):
+    """Normalizes only some rows, like the second stage of a detector."""
+
+    def forward(self, input):
+        is_selected = input[:, 0] > 100
+        return input.index_put([is_selected], super().forward(input[is_selected]))
+
+
+@pytest.mark.parametrize("count", [1, 5], ids=["repeated row", "own rows"])
+def test_layer_that_gets_no_rows_on_any_rank_keeps_its_statistics(hvd, count):
+    pair = Pair(hvd, network(PositiveRowsNorm))
+    pair.check(hvd.data_parallel(pair.model), rows(count))
+
+
 def penalty_of(model, inputs):
     (slopes,) = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
     return (slopes.norm(dim=1) - 1).square().mean()

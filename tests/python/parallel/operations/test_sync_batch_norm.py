@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import copy
 import functools
+import logging
 import pickle
 import types
+import warnings
+from contextlib import ExitStack
 
 import pytest
 import torch
@@ -102,6 +105,18 @@ def test_sync_batch_norm_with_an_empty_batch_on_one_rank(hvd):
     assert layer.num_batches_tracked.item() == 1
 
 
+@pytest.mark.parametrize("momentum", [0.1, None])
+def test_empty_batches_on_all_ranks_leave_the_statistics_unchanged(hvd, momentum):
+    reference = torch.nn.BatchNorm1d(2, momentum=momentum)
+    layer = hvd.convert_sync_batchnorm(copy.deepcopy(reference))
+    results = []
+    for each in layer, reference:
+        x = torch.empty(0, 2, 3, requires_grad=True)
+        (output := each(x)).sum().backward()
+        results.append([output, x.grad, each.weight.grad, each.bias.grad, *each.buffers()])
+    torch.testing.assert_close(*results)
+
+
 # --- With the same batch on every rank ---
 
 
@@ -175,7 +190,7 @@ def test_each_instance_has_names_of_its_own(engine, hvd):
     assert copy.deepcopy(first)._name == "SyncBatchNorm.0"
 
 
-def test_only_training_mode_communicates(engine, hvd):
+def test_only_training_mode_communicates_outside_calls_and_loaders(engine, hvd):
     layer = hvd.SyncBatchNorm(2, track_running_stats=False).eval()
     layer(torch.randn(4, 2))
     assert engine.calls == []
@@ -198,8 +213,8 @@ def test_invalid_use_is_rejected(hvd):
         layer(torch.randn(4, 2))
     with pytest.raises(UsageError, match=r"not \[3\]"):
         layer(torch.randn(3))
-    with pytest.raises(ValueError, match="more than 1 value per channel over all ranks, got 0"):
-        layer(torch.randn(0, 3))
+    with pytest.raises(ValueError, match="more than 1 value per channel over all ranks, got 1"):
+        layer(torch.randn(int(hvd.rank() == 0), 3))
     x = torch.randn(4, 3, requires_grad=True)
     (grad,) = torch.autograd.grad(layer(x).square().sum(), x, create_graph=True)
     with pytest.raises(hvd.UsageError, match=r"SyncBatchNorm: .* second derivative"):
@@ -232,7 +247,7 @@ def test_convert(hvd):
     assert converted is model
     assert {n: id(v) for n, v in model.state_dict(keep_vars=True).items()} == before
     assert model[1] is model[3]
-    kinds = [type(module) is hvd.SyncBatchNorm for module in model]
+    kinds = [isinstance(module, hvd.SyncBatchNorm) for module in model]
     assert kinds == [False, True, False, True, False, True]
     inner = model[2][0]
     assert (inner.eps, inner.momentum, inner.training) == (1e-3, None, False)
@@ -242,6 +257,28 @@ def test_convert(hvd):
     assert hvd.convert_sync_batchnorm(torch.nn.BatchNorm1d(2), pair).process_set is pair
     with pytest.raises(UsageError, match="lazy"):
         hvd.convert_sync_batchnorm(torch.nn.LazyBatchNorm1d())
+
+
+@pytest.mark.once
+@pytest.mark.parametrize("name", ["BatchNorm1d", "BatchNorm2d", "BatchNorm3d", "SyncBatchNorm"])
+def test_converted_layer_is_the_same_object_and_an_instance_of_its_class(hvd, name):
+    kind = getattr(torch.nn, name)
+    layer = kind(3)
+    assert hvd.convert_sync_batchnorm(torch.nn.Sequential(layer))[0] is layer
+    for each in layer, copy.deepcopy(layer), pickle.loads(pickle.dumps(layer)):
+        assert isinstance(each, kind) and isinstance(each, hvd.SyncBatchNorm)
+        each(torch.full((2, 3), float(hvd.rank())))
+        torch.testing.assert_close(each.running_mean, torch.full([3], 0.05 * (hvd.size() - 1)))
+        each.reset_running_stats()
+
+
+def test_layer_synchronizes_after_the_removal_of_a_hook(hvd):
+    layer = torch.nn.BatchNorm1d(1, momentum=1.0)
+    _hooked(layer)
+    layer = hvd.convert_sync_batchnorm(layer)
+    layer.forward = layer._old_forward
+    layer(torch.full((2, 1), float(hvd.rank())))
+    assert layer.running_mean.item() == (hvd.size() - 1) / 2
 
 
 class NormAndAct(torch.nn.BatchNorm2d):
@@ -299,7 +336,7 @@ def test_convert_keeps_hooks_and_attributes(hvd):
     norm.register_buffer("extra", torch.ones(1))
     handle = norm.register_forward_hook(lambda module, *_: seen.append(module))
     model = hvd.convert_sync_batchnorm(torch.nn.Sequential(norm))
-    assert type(model[0]) is hvd.SyncBatchNorm
+    assert isinstance(model[0], hvd.SyncBatchNorm)
     assert (model[0].note, model[0].extra) == ("mine", norm.extra)
     model(torch.randn(4, 3))
     assert seen == [model[0]]
@@ -319,6 +356,30 @@ def test_in_a_compiled_module(hvd):
     torch.testing.assert_close(compiled(input), module(input))
     for synced, reference in zip(compiled.parameters(), module.parameters(), strict=True):
         torch.testing.assert_close(synced.grad, reference.grad)
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.torch_version
+def test_compilation_gives_no_warning_and_breaks_the_graph_only_to_communicate(hvd, caplog):
+    model = torch.nn.Sequential()
+    for width in range(2, 14):  # more shapes than Dynamo compiles for one function
+        kind = NormThenSuper if width % 4 == 0 else torch.nn.BatchNorm2d
+        model.extend([torch.nn.Conv2d(width, width + 1, 1), kind(width + 1)])
+    hvd.convert_sync_batchnorm(model)
+    graphs = []
+    compiled = torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph.forward)
+    logger = logging.getLogger("torch._dynamo")  # it does not propagate its records
+    for is_training in False, True:
+        torch.compiler.reset()
+        graphs.clear()
+        with warnings.catch_warnings(record=True) as caught, ExitStack() as stack:
+            warnings.simplefilter("always")
+            logger.addHandler(caplog.handler)
+            stack.callback(logger.removeHandler, caplog.handler)
+            compiled.train(is_training)(torch.randn(4, 2, 2, 2)).sum().backward()
+        assert not [str(each.message) for each in caught if "hora" in str(each.message)]
+        assert not [each for each in caplog.messages if "hora" in each]
+        assert len(graphs) == 1 or (is_training and hvd.size() > 1)
 
 
 @pytest.mark.ranks(2)
