@@ -147,6 +147,9 @@ def _verify(
     if args.original is not None:
         single = replace(single, command=[args.original, *command[1:]], is_distributed=False)
     reference = run(single, "")
+    if reference.failure and reference.lacked_autocast:  # a kernel may accept only 16 bits
+        single, converted = (replace(each, keeps_autocast=True) for each in (single, converted))
+        reference = run(single, " again, with its autocast")
     if verdict := check_reference(reference):
         return verdict
     statistics = {x: y for step in reference.steps for x, y in step.statistics.items()}

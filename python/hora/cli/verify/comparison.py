@@ -109,6 +109,7 @@ def _compare_steps(reference: Run, converted: Run, further: FurtherRuns) -> Verd
         return _differ("The gradients agree, but the ranks' models differ.", [cause], converted)
     return (
         _check_step_counts(reference, converted)
+        or _check_layer_modes(reference, converted)
         or _check_division(converted)
         or _check_calls(converted)
         or _check_own_noise(converted, further)
@@ -216,6 +217,35 @@ def _check_step_counts(reference: Run, converted: Run) -> Verdict | None:
             summary = f"{label} ended after step {count}, but {longest} continued."
             return _differ(summary, [cause], converted)
     return None
+
+
+def _check_layer_modes(reference: Run, converted: Run) -> Verdict | None:
+    """Returns a verdict if a layer trains in only one script, which the worker's patches hide."""
+    for index, step in enumerate(reference.steps[: len(converted.steps)]):
+        actual: dict[str, bool] = {}
+        for process in converted.processes:
+            for name, is_training in process.steps[index].layer_modes.items():
+                actual[name] = is_training or actual.get(name, False)
+        runs = (reference, step.layer_modes), (converted, actual)
+        for (run, modes), (other, other_modes) in runs, runs[::-1]:
+            if names := _training_only_in(modes, other_modes):
+                cause = Cause(
+                    f"In step {index + 1}, {run.label} trains these layers, but {other.label} "
+                    f"runs them in eval() mode: {listed(names)}",
+                    "Call train() and eval() on the same layers in both scripts",
+                )
+                summary = "The scripts run their normalization or dropout layers in other modes."
+                return _differ(summary, [cause], converted)
+    return None
+
+
+def _training_only_in(modes: dict[str, bool], others: dict[str, bool]) -> list[str]:
+    """Returns the layers that train only in ``modes``. If their names differ, those that may."""
+    training = [name for name, is_training in modes.items() if is_training]
+    is_renamed = len(modes) == len(others) and modes.keys() != others.keys()
+    if is_renamed:
+        return training if len(training) > sum(others.values()) else []
+    return [name for name in training if not others.get(name, True)]
 
 
 def _check_division(converted: Run) -> Verdict | None:

@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections import deque
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,8 @@ from pathlib import Path
 from hora.cli.verify import records
 from hora.cli.verify.files.tracer import Tracer
 from hora.cli.verify.records import Process, Reason, Run, Statistics
+from hora.errors import ResourceError
+from hora.launch.options.gpu_slices import visible_gpus
 from hora.launch.ranks.process_tree import die_with_parent
 
 _HORARUN = sys.executable, "-m", "hora.launch"
@@ -41,6 +44,7 @@ class Task:
         is_distributed: Whether the script sees the variables of the launcher.
         has_other_seeds: Changes the random numbers of a step that the worker cannot replace.
         keeps_noise: The script keeps its own seeds and random numbers.
+        keeps_autocast: The script keeps its autocast, because it has failed without.
         has_manual_steps: The reference has no optimizer, so the script's may never take a step.
         examines_totals: Records the gradients of ``batch_mean`` and ``batch_sum`` even in a call
             whose results agree.
@@ -55,6 +59,7 @@ class Task:
     is_distributed: bool = True
     has_other_seeds: bool = False
     keeps_noise: bool = False
+    keeps_autocast: bool = False
     has_manual_steps: bool = False
     examines_totals: bool = False
     statistics: dict[str, Statistics] | None = None
@@ -83,7 +88,7 @@ def run(task: Task) -> Run:
         # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
         with subprocess.Popen(
             [*_HORARUN, *options, "--", *worker],
-            env=os.environ | _VARIABLES,
+            env=_environment(task.size),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -103,6 +108,15 @@ def run(task: Task) -> Run:
         processes = [records.read(Path(folder), rank) for rank in range(task.size)]
     failure = describe_failure(processes, tail)
     return Run(task.label, processes, failure, tracer.discarded, tracer.shared_files)
+
+
+def _environment(size: int) -> dict[str, str]:
+    """Returns the variables of a run. Ranks that must share GPUs stage without a warning."""
+    environment = os.environ | _VARIABLES
+    with suppress(ResourceError):  # there is no driver
+        if size > 1 and 0 < len(visible_gpus(environment)) < size:
+            environment.setdefault("HORA_GPU_BACKEND", "staged")
+    return environment
 
 
 def _read_output(lines: Iterable[str]) -> str:

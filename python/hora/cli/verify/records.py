@@ -193,9 +193,10 @@ class Step:
         result_gradients: The gradient that has reached each result of the whole batch.
         detaching_calls: The collective calls that have returned no gradient for a tensor with one.
         statistics: Those that the reference has measured for ``Task.statistics``.
+        layer_modes: Whether each normalization or dropout layer that has run was ever training.
         draws: The random numbers that the worker has not replaced.
         has_noise: Whether the script has drawn numbers that it may combine with a ``Result``.
-        has_16_bits: Whether a model has parameters of 16 bits.
+        has_16_bits: Whether a model has parameters of 16 bits, or the script keeps its autocast.
         uses_data_parallel: Whether the script has created a divided function.
         largest_call: The most rows that a call of such a function has divided.
         call_differences: The largest one of each such function, by its name.
@@ -221,6 +222,7 @@ class Step:
     result_gradients: dict[Result, Sketch] = field(default_factory=dict)
     detaching_calls: set[str] = field(default_factory=set)
     statistics: dict[str, Statistics] = field(default_factory=dict)
+    layer_modes: dict[str, bool] = field(default_factory=dict)
     draws: set[Draw] = field(default_factory=set)
     has_noise: bool = False
     has_16_bits: bool = False
@@ -261,6 +263,7 @@ class End(NamedTuple):
     reason: Reason
     detail: str = ""
     time_ns: int = 0
+    lacked_autocast: bool = False  # the worker has turned off an autocast of the script
 
 
 @dataclass
@@ -296,6 +299,11 @@ class Run:
     def warnings(self) -> list[str]:
         """The distinct warnings of hora about the script."""
         return list(dict.fromkeys(each for process in self.processes for each in process.warnings))
+
+    @property
+    def lacked_autocast(self) -> bool:
+        """Whether the worker has turned off an autocast of the script."""
+        return any(each.end and each.end.lacked_autocast for each in self.processes)
 
     @property
     def uses_data_parallel(self) -> bool:

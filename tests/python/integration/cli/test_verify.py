@@ -12,6 +12,7 @@ import pytest
 from hora._internal import torch_releases
 from hora.cli import main
 from hora.cli.verify import jobs
+from hora.cli.verify.distances import tolerance_for
 from support.cli import conversions
 from support.cli.conversions import CLASSIFIER, LINEAR, training
 from support.jobs import launched
@@ -72,6 +73,40 @@ def test_application_agrees_and_keeps_its_checkpoints(verify, tmp_path):
     assert status == 0, output
     assert "agree in 4 steps" in output
     assert [(tmp_path / name).read_text() for name in ("best.pt", "last.pt")] == ["old", "old"]
+
+
+@pytest.mark.extended
+def test_layers_that_the_conversion_no_longer_freezes_are_named(verify):
+    frozen = " model[3].eval()\n-model[1].eval()\n+hvd.convert_sync_batchnorm(model)\n for epoch"
+    status, output = verify(edited(CLASSIFIER, " for epoch", frozen), "-np", "2", *WITH_ORIGINAL)
+    assert status == 1, output
+    assert "train.py on 2 ranks trains these layers" in output and "eval() mode: 1." in output
+
+
+# In float32, this restriction leaves no kernel on a CPU, as that to the flash kernel does on a GPU.
+RESTRICTED_ATTENTION = """\
+         from torch.nn.attention import SDPBackend, sdpa_kernel
+         with sdpa_kernel(SDPBackend.CUDNN_ATTENTION):
+             heads = inputs.view(-1, 1, 2, 4)
+             outputs = model(F.scaled_dot_product_attention(heads, heads, heads).flatten(1))
+"""
+KERNEL_OF_16_BITS = """\
+         with torch.autocast("cpu"):
+             outputs = model(inputs)
+         assert outputs.dtype == torch.bfloat16
+"""
+
+
+@pytest.mark.parametrize(
+    ("forward", "has_16_bits"),
+    [(RESTRICTED_ATTENTION, False), (KERNEL_OF_16_BITS, True)],
+    ids=["attention", "other kernel"],
+)
+def test_script_whose_kernel_needs_16_bits_agrees(verify, forward, has_16_bits):
+    diff = edited(CLASSIFIER, "         outputs = model(inputs)\n", forward)
+    status, output = verify(diff, "-np", "2", "--steps", "2", *WITH_ORIGINAL)
+    assert status == 0, output
+    assert f"tolerance is {100 * tolerance_for(has_16_bits=has_16_bits):g}%" in output
 
 
 HIGHER_ORDER = """\

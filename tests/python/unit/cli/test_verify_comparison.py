@@ -347,3 +347,37 @@ def test_usage_error_has_the_status_2(argv, message, capsys):
     with pytest.raises(SystemExit, match="2"):
         verify.main(argv)
     assert message in capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("modes", "text"),
+    [
+        ({"a": False, "b": True}, ""),
+        ({"b": True}, ""),
+        ({"model.b": True, "model.a": False}, ""),
+        (
+            {"a": True, "b": True},
+            "new.py trains these layers, but old.py runs them in eval() mode: a.",
+        ),
+        (
+            {"a": False, "b": False},
+            "old.py trains these layers, but new.py runs them in eval() mode: b.",
+        ),
+        ({"model.a": True, "model.b": True}, "eval() mode: model.a, model.b."),
+    ],
+)
+def test_layer_that_trains_in_only_one_script_differs(modes, text):
+    reference = run(1, lambda *_: {"layer_modes": {"a": False, "b": True}})
+    converted = run(3, lambda _, index, rank: index and rank and {"layer_modes": modes})
+    status, output = verdict_of(converted, reference)
+    assert status is (Status.DIFFER if text else Status.AGREE) and text in output
+
+
+@pytest.mark.parametrize(
+    ("gpus", "chosen", "expected"),
+    [("0,1", None, "staged"), ("0,1,2", None, None), ("", None, None), ("0", "nccl", "nccl")],
+)
+def test_ranks_that_must_share_a_gpu_stage_without_a_warning(monkeypatch, gpus, chosen, expected):
+    variables = {"CUDA_VISIBLE_DEVICES": gpus} | ({"HORA_GPU_BACKEND": chosen} if chosen else {})
+    monkeypatch.setattr(jobs.os, "environ", variables)
+    assert jobs._environment(3).get("HORA_GPU_BACKEND") == expected

@@ -70,7 +70,7 @@ class Experiments:
             return
         if known is not None and distance <= 2 * known.distance:
             return
-        tolerance = tolerance_for(has_16_bits=session.models.has_16_bits())
+        tolerance = tolerance_for(has_16_bits=session.has_16_bits())
         name = path_text("result", path)
         found = CallDifference(self._function, name, distance, tolerance, has_other_draws)
         if is_equal:

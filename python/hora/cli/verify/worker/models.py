@@ -5,13 +5,16 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.dropout import _DropoutNd
 from torch.nn.parameter import is_lazy
 
+T = TypeVar("T")
 _16_BITS = torch.float16, torch.bfloat16
 
 
@@ -36,15 +39,22 @@ class Models:
         If there are several models, a name starts with the class of its model. The result omits the
         running statistics of normalization layers, which a pass on one rank alone may change.
         """
-        models = [(model, own) for model in self._roots() if (own := list(_named_tensors(model)))]
-        names: dict[torch.Tensor, str] = {}
+        return self._names(_named_tensors)
+
+    def layer_names(self) -> dict[int, str]:
+        """Returns such a name for each layer that ``depends_on_mode``, by its ``id``."""
+        return self._names(_named_layers)
+
+    def _names(self, members: Callable[[nn.Module], Iterator[tuple[str, T]]]) -> dict[T, str]:
+        models = [(model, own) for model in self._roots() if (own := list(members(model)))]
+        names: dict[T, str] = {}
         counts: Counter[str] = Counter()
-        for model, tensors in models:
+        for model, own in models:
             kind = type(model).__name__
             counts[kind] += 1
             prefix = f"{kind}." if counts[kind] == 1 else f"{kind}#{counts[kind]}."
-            for name, tensor in tensors:
-                names.setdefault(tensor, name if len(models) == 1 else prefix + name)
+            for name, member in own:
+                names.setdefault(member, name if len(models) == 1 else prefix + name)
         return names
 
     def has_16_bits(self) -> bool:
@@ -60,6 +70,19 @@ class Models:
         modules = [each for each in self._modules.values() if not _is_wrapper(each)]
         contained = {id(child) for each in modules for child in _children(each)}
         return [each for each in modules if id(each) not in contained]
+
+
+def depends_on_mode(layer: nn.Module) -> bool:
+    """Returns whether ``train()`` has an effect on the layer, which the worker removes."""
+    if isinstance(layer, _NormBase):
+        return layer.running_mean is not None
+    return isinstance(layer, _DropoutNd) and layer.p > 0
+
+
+def _named_layers(model: nn.Module) -> Iterator[tuple[str, int]]:
+    for name, layer in nn.Module.named_modules(model):
+        if depends_on_mode(layer):
+            yield name or type(layer).__name__, id(layer)
 
 
 def _is_wrapper(module: nn.Module) -> bool:

@@ -17,19 +17,21 @@ _MIN_VALUES = 16  # of a channel, for a mean whose error is small
 
 
 def install(session: Session) -> None:
-    """Patches batch normalization and autocast, and turns off compilation."""
+    """Patches batch normalization, attention and autocast, and turns off compilation."""
     torch.compiler.set_stance("force_eager")  # compiled code would bypass the patches
     patch(torch, "batch_norm")(_Normalization(session).batch_norm)
     patch(torch, "set_float32_matmul_precision")(lambda *_, **__: None)
+    # A script may allow only kernels of attention that need 16 bits.
+    for setter in "_set_sdp_use_math", "_set_sdp_use_mem_efficient":
+        patch(torch._C, setter)(lambda original, _: original(True))
 
     @patch(SyncBatchNorm, "_sync_batch_norm")
     def normalize(
         _original: object, layer: SyncBatchNorm, input: Tensor, *arguments: Any
-    ) -> tuple[Tensor, Tensor, Tensor]:
-        weight, bias, eps = arguments
-        mean, variance = _statistics(input, layer.running_mean, layer.running_var)
-        result = torch.batch_norm(input, weight, bias, mean, variance, True, 0.0, eps, False)
-        return result, mean.clone(), variance.clone()
+    ) -> Tensor:
+        weight, bias, eps, _ = arguments
+        statistics = layer.running_mean, layer.running_var
+        return torch.batch_norm(input, weight, bias, *statistics, True, 0.0, eps, False)
 
     @patch(torch.autocast, "__init__")
     def create_autocast(  # noqa: PLR0917 - the signature of torch.autocast
@@ -41,7 +43,8 @@ def install(session: Session) -> None:
         cache_enabled: bool | None = None,
     ) -> None:
         # A model with parameters of 16 bits may need autocast for its float32 inputs.
-        enabled = enabled and session.models.has_16_bits()
+        if enabled and not session.has_16_bits():
+            enabled, session.lacks_autocast = False, True
         original(context, device_type, dtype, enabled, cache_enabled)
 
 
@@ -69,7 +72,7 @@ class _Normalization:
         *args: Any,
         **kwargs: Any,
     ) -> Tensor:
-        # SyncBatchNorm writes to its buffers afterward, so the backward pass needs copies.
+        # The buffers may change before the backward pass, and the variance is replaced below.
         mean, variance = (each.clone() for each in _statistics(input, running_mean, running_var))
         session = self._session
         if training and (key := session.perturbed.get(weight)):

@@ -47,6 +47,7 @@ class Session:
         found_generators: While it is set, a dataset draws from its other generators of PyTorch,
             instead of the global one. It has the ``identity`` of each generator.
         computation: The multiplications of the models.
+        lacks_autocast: The worker has turned off an autocast of the script.
         hint: The likely cause if the script raises now.
     """
 
@@ -70,9 +71,14 @@ class Session:
         self.has_ended = False
         self.found_generators: set[int] | None = None
         self.computation = ComputationCounter()
+        self.lacks_autocast = False
         self.hint = ""
         self._measured: Counter[tuple[Stage, str]] = Counter()  # in this step
         self._pid = os.getpid()
+
+    def has_16_bits(self) -> bool:
+        """Returns whether the script computes with 16 bits, and thus keeps its autocast."""
+        return self.task.keeps_autocast or self.models.has_16_bits()
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
@@ -128,7 +134,8 @@ class Session:
         if os.getpid() == self._pid and not self.has_ended:  # not in a child of the script
             self.has_ended = self.is_suspended = True
             records.append(self.folder, self.rank, self.computation.summary())
-            records.append(self.folder, self.rank, End(reason, detail, time.monotonic_ns()))
+            end = End(reason, detail, time.monotonic_ns(), self.lacks_autocast)
+            records.append(self.folder, self.rank, end)
             atexit._run_exitfuncs()  # shuts hora down, and deletes the script's temporary files
             _flush_files()
         for stream in (sys.stdout, sys.stderr):

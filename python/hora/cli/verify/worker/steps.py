@@ -16,6 +16,7 @@ from torch.optim.optimizer import (
 )
 
 from hora.cli.verify.records import MANUAL, Reason, Sketch, Stage, Summary
+from hora.cli.verify.worker.models import depends_on_mode
 from hora.cli.verify.worker.parameters import perturb
 from hora.cli.verify.worker.session import Session, patch
 from hora.cli.verify.worker.sketches import byte_count, checksum, named_tensors, sketch
@@ -60,6 +61,7 @@ class _Recorder:
         self._saved: dict[torch.Tensor, torch.Tensor] = {}  # the values before the step
         self._stepped: set[str] = set()  # the names of the parameters that had a step
         self._names: list[str] = []  # of the parameters of this step
+        self._modes: dict[int, bool] = {}  # those of Step.layer_modes, by the id of the layer
         self._before_forward: dict[torch.Tensor, Sketch] | None = None  # of the first step
 
     def create_module(
@@ -84,6 +86,8 @@ class _Recorder:
         if is_recorded:
             session.step.inputs.add(checksum((args, kwargs)))
             session.measure(Stage.INPUT, dict(enumerate(args)) | kwargs, name)
+        if depends_on_mode(module) and not session.is_suspended:
+            self._modes[id(module)] = module.training or self._modes.get(id(module), False)
         session.forward_depth += 1
         try:
             output = original(module, *args, **kwargs)
@@ -176,7 +180,7 @@ class _Recorder:
             gc.collect()  # a discarded model may still exist on only some ranks
         tensors = session.models.tensors()
         self._names = [tensors.get(x, f"parameter {index}") for index, x in enumerate(parameters)]
-        step.optimizer, step.has_16_bits = optimizer, session.models.has_16_bits()
+        step.optimizer, step.has_16_bits = optimizer, session.has_16_bits()
         if not self._stepped.issuperset(self._names):
             self._stepped.update(self._names)
             values = (self._saved.get(each, each) for each in parameters)
@@ -218,7 +222,9 @@ class _Recorder:
             if parameter in self._saved and parameter not in session.perturbed:
                 session.perturbed[parameter] = f"{session.steps}.{index}"
                 perturb(parameter, (session.steps, index))
-        self._saved, self._passes = {}, 0
+        modes, names = self._modes, session.models.layer_names() if self._modes else {}
+        session.step.layer_modes = {name: modes[key] for key, name in names.items() if key in modes}
+        self._saved, self._passes, self._modes = {}, 0, {}
         session.finish_step()
 
 
