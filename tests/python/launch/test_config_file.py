@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import unicodedata
 
 import pytest
 from hora.config.parsers import STALL_CHECKS_DISABLED
@@ -49,7 +50,7 @@ def job(tmp_path):
 
     def job(text: str, *argv: str):
         path = tmp_path / "config.yaml"
-        path.write_text(text)
+        path.write_text(text, encoding="utf-8")
         return parse(["--config-file", str(path), *argv, "true"])
 
     return job
@@ -139,6 +140,30 @@ def test_errors_name_the_file_and_the_line(job, text, message):
     with pytest.raises(UsageError) as caught:
         job(text, "-np", "2")
     assert message in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("np:_2\nquiet: true\n", 1),
+        ("np:_2\n", 1),
+        ("# a_title\nparams:\n__cache-capacity: 1\n", 3),
+        ("np: 2\nenv: {SEED:_1}\n", 2),
+    ],
+)
+@pytest.mark.parametrize("name", ["no-break space", "narrow no-break space"])
+def test_error_names_an_invisible_character_and_its_line(job, text, line, name):
+    with pytest.raises(UsageError, match=rf"line {line} has the character U\+\w+ \({name}\)"):
+        job(text.replace("_", unicodedata.lookup(name)))
+
+
+def test_env_accepts_a_mapping(job, monkeypatch):
+    monkeypatch.setenv("KEPT", "current")
+    text = "np: 1\nenv:\n  SEED: 01\n  lower_case: a=b\n  EMPTY: ''\n  FLAG: yes\n  KEPT:\n"
+    expected = {"SEED": "01", "lower_case": "a=b", "EMPTY": "", "FLAG": "yes", "KEPT": "current"}
+    assert job(text).settings == expected
+    with pytest.raises(UsageError, match="invalid name 'SEED=1'; write NAME: VALUE"):
+        job("np: 1\nenv: {SEED=1}\n")
 
 
 def test_missing_file_is_reported():

@@ -3,6 +3,7 @@
     params: {fusion_threshold_mb: 64, cache_capacity: 2048}
     timeline: {filename: trace.json}
     start-timeout: 120
+    env: {SEED: 1}
 
 Every entry is converted to a flag, so that values are validated in one place. An error is the
 flag's error, prefixed with the file name and the line number.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import unicodedata
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -76,7 +78,11 @@ def config_argv(path: str, parser: OptionParser) -> list[str]:
         mark = getattr(error, "problem_mark", None)
         location = f"{path}:{mark.line + 1}" if mark else path
         description = str(getattr(error, "problem", error))
-        raise UsageError(f"{location}: not YAML: {description}{_hint(description)}") from None
+        # The parser may notice a missing space only in a later line.
+        hint = _invisible_character(text, range(1, mark.line + 2)) if mark else ""
+        raise UsageError(
+            f"{location}: not YAML: {description}{hint or _hint(description)}"
+        ) from None
     options = parser.options()
     destinations = parser.destinations()
     argv: list[str] = []
@@ -86,14 +92,15 @@ def config_argv(path: str, parser: OptionParser) -> list[str]:
             first = seen.setdefault(destinations.get(flag, flag), _text(key))
             if flag in destinations and first != _text(key):
                 raise _ConfigError(key, f"{_text(key)} sets the same as {first}: keep one of them")
-            flag_argv = [_as_argument(text) for text in _flag_argv(flag, value, options)]
+            flag_argv = [_as_argument(each) for each in _flag_argv(flag, value, options)]
             try:
                 parser.parse_args(flag_argv)
             except UsageError as error:
                 raise _ConfigError(key, str(error)) from None
             argv += flag_argv
     except _ConfigError as error:
-        raise UsageError(f"{path}:{error.line}: {error}") from None
+        hint = _invisible_character(text, range(error.line, error.line + 1))
+        raise UsageError(f"{path}:{error.line}: {error}{hint}") from None
     return argv
 
 
@@ -103,6 +110,19 @@ def _hint(description: str) -> str:
         return "; put spaces in place of tabs"
     if "mapping values" in description:
         return "; if a line above is a title, put # before it"
+    return ""
+
+
+def _invisible_character(text: str, numbers: range) -> str:
+    """Returns a hint if these lines have an unusual space outside a comment, else ""."""
+    for number, line in enumerate(text.split("\n"), 1):
+        for character in line.partition("#")[0] if number in numbers else "":
+            if character != " " and unicodedata.category(character) in ("Zs", "Cf"):
+                return (
+                    f"; line {number} has the character U+{ord(character):04X} "
+                    f"({unicodedata.name(character).lower()}), as copied text may. Replace it with "
+                    "an ordinary space"
+                )
     return ""
 
 
@@ -184,7 +204,16 @@ def _flag_argv(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
         if flag in _LIST_FLAGS:
             return [f"{flag}={','.join(texts)}"]
         return [flag, *texts] if options[flag] > 1 else [f"{flag}={text}" for text in texts]
+    if type(value).__name__ == "MappingNode" and flag in ("-x", "--env"):
+        return [f"{flag}={_assignment(*pair)}" for pair in value.value]
     return [f"{flag}={_text(value)}"]
+
+
+def _assignment(key: Any, value: Any) -> str:
+    """Returns NAME=VALUE for an entry of ``env``, or only NAME if it has no value."""
+    if "=" in (name := _text(key)) or any(map(str.isspace, name)):
+        raise _ConfigError(key, f"env: invalid name {name!r}; write NAME: VALUE")
+    return name if value.tag == _NULL else f"{name}={_text(value)}"
 
 
 def _as_argument(text: str) -> str:
