@@ -64,6 +64,7 @@ INSPECTING_FILES = {
     "_internal/script_warnings.py": "unit/package/test_script_warnings.py",
     "cli/verify/worker/computation.py": "unit/cli/test_verify_worker.py",
     "cli/verify/worker/seeds.py": "integration/cli/test_verify.py",
+    "membership/mpi_world.py": "integration/horovod_api/test_mpi4py.py",
     "cli/verify/worker/session.py": "integration/cli/test_verify_data_parallel.py",
     "core/exit_hooks.py": "integration/distributed/test_distributed.py",
     "elastic/retry_loop.py": "integration/elastic/test_elastic_stages.py",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
+import traceback
 from collections.abc import Sequence
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
@@ -13,6 +14,11 @@ from types import ModuleType
 from typing import Any
 
 _MODULE = "mpi4py.MPI"
+# Lightning imports mpi4py, in a function of these modules, only to detect an MPI launcher.
+_DETECTORS = (
+    "lightning.fabric.plugins.environments.mpi",
+    "lightning_fabric.plugins.environments.mpi",
+)
 _LAUNCHER_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMI_FD", "PMIX_RANK")
 
 
@@ -27,10 +33,21 @@ def check_mpi4py() -> None:
 
     Call it only in a job of several ranks. It never imports mpi4py, which would initialize MPI.
     """
-    if module := sys.modules.get(_MODULE):
-        _warn_if_alone(module)
-    else:
+    if not (module := sys.modules.get(_MODULE)):
         sys.meta_path.insert(0, _Finder)
+    elif not any(name in sys.modules for name in _DETECTORS) or _is_imported_globally(module):
+        _warn_if_alone(module)
+
+
+def _is_imported_globally(mpi: ModuleType) -> bool:
+    """Returns whether a module outside mpi4py has a global variable for it."""
+    targets = {id(mpi), id(sys.modules.get("mpi4py", mpi))}
+    return any(
+        not targets.isdisjoint(map(id, list(vars(module).values())))
+        for name, module in list(sys.modules.items())
+        # Reading the variables of another type of module may load it.
+        if type(module) is ModuleType and name.partition(".")[0] != "mpi4py"
+    )
 
 
 class _Finder:
@@ -63,7 +80,9 @@ class _CheckingLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        _warn_if_alone(module)
+        importers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+        if not any(name in _DETECTORS for name in importers):
+            _warn_if_alone(module)
 
 
 def _warn_if_alone(mpi: Any) -> None:

@@ -27,6 +27,14 @@ class COMM_WORLD:
 """
 IMPORT_FIRST = "from mpi4py import MPI; hvd.init()"
 INIT_FIRST = "hvd.init(); from mpi4py import MPI"
+# Like Lightning, which imports mpi4py in a function to detect its launcher.
+DETECTOR = "lightning.fabric.plugins.environments.mpi"
+DETECT = f"""
+import sys
+sys.modules[{DETECTOR!r}] = detector = type(sys)({DETECTOR!r})
+exec("def detect(): from mpi4py import MPI", vars(detector))
+del mpi4py
+"""
 
 
 @pytest.mark.parametrize(
@@ -38,8 +46,23 @@ INIT_FIRST = "hvd.init(); from mpi4py import MPI"
         ("-np 2", "hvd.init()", 0),
         ("-np 1", INIT_FIRST, 0),
         ("-np 2 --mpi", INIT_FIRST, 0),
+        ("-np 2", f"{DETECT}detector.detect(); hvd.init()", 0),
+        ("-np 2", f"{DETECT}hvd.init(); detector.detect()", 0),
+        ("-np 2", f"{DETECT}detector.detect(); {IMPORT_FIRST}", 1),
+        ("-np 2", f"{DETECT}{INIT_FIRST}", 1),
     ],
-    ids=["import first", "init first", "uninitialized", "unused", "one rank", "mpirun"],
+    ids=[
+        "import first",
+        "init first",
+        "uninitialized",
+        "unused",
+        "one rank",
+        "mpirun",
+        "Lightning first",
+        "Lightning later",
+        "Lightning and script",
+        "script beside Lightning",
+    ],
 )
 @pytest.mark.allow_stderr("mpi4py sees only one rank")
 def test_warning_and_thread_support_depend_on_the_launcher(tmp_path, options, code, warnings):
