@@ -54,8 +54,9 @@ _LIGHTNING = {
     "loops.fit_loop._FitLoop()": "_combined_loader _restarting epoch_loop",
     "loops.training_epoch_loop._TrainingEpochLoop": "_broadcast_sigterm_tensor advance restarting",
     "loops.training_epoch_loop._TrainingEpochLoop()": "_results batch_progress val_loop",
+    "plugins.precision.Precision": "_after_closure",
     "strategies.ParallelStrategy()": "_layer_sync",
-    "trainer.connectors.data_connector": "DistributedSamplerWrapper",
+    "trainer.connectors.data_connector": "DistributedSamplerWrapper _update_dataloader",
     "overrides.distributed._DatasetSamplerWrapper()": "_sampler",
     "trainer.call": "_call_callback_hooks _call_lightning_module_hook",
     "trainer.connectors.checkpoint_connector._CheckpointConnector()": """

@@ -13,10 +13,15 @@ import torch
 
 
 def device_of_rank(devices: list[torch.device], local_rank: int) -> torch.device:
-    """Returns a rank's item of ``devices``, or a device of their type if they are too few."""
+    """Returns a rank's item of ``devices``, or a device of their type if they are too few.
+
+    That GPU is the default of ``hvd.device()``, so it is cuda:0 if each rank sees only one.
+    """
     if local_rank < len(devices):
         return devices[local_rank]
     kind = devices[0].type
+    if kind == "cuda":
+        return torch.device(kind, local_rank % torch.cuda.device_count())
     return torch.device(kind) if kind == "cpu" else torch.device(kind, local_rank)
 
 

@@ -20,8 +20,11 @@ import hora.torch as hvd
 from hora._internal import script_warnings
 from hora.errors import UsageError
 from hora.integrations.lightning_base import device_of_rank
+from hora.torch import generators
+from hora.torch.divided.layers import add_layers_of
 from hora.torch.divided.module import DividedModule
 from hora.torch.optimizer.backward.optimizer import BackwardReducingOptimizer
+from hora.torch.parallel_loading.interface import ParallelLoader
 
 NAME = "hora_data_parallel"
 
@@ -45,6 +48,7 @@ class DataParallelStrategy:
     optimizers: list[Optimizer]
     model: Any
     lightning_module: Any
+    precision_plugin: Any
     _layer_sync: object
 
     def __init__(self, **options: Any) -> None:
@@ -53,6 +57,7 @@ class DataParallelStrategy:
         self._wrappers: dict[Optimizer, hvd.DistributedOptimizer] = {}
         # Lightning reads the rank from variables that mpirun does not set.
         self._lightning.utilities.rank_zero_only.rank = hvd.rank()
+        _patch_loader_update(self._package)
 
     @property
     def _lightning(self) -> Any:
@@ -94,8 +99,11 @@ class DataParallelStrategy:
         return {"num_replicas": 1, "rank": 0}
 
     def barrier(self, name: str | None = None) -> None:
-        """Blocks until all ranks have called it."""
+        """Blocks until all ranks have called it. Before ``setup``, copies rank 0's generators."""
         hvd.barrier()
+        if name == "pre_setup":  # only some ranks have run prepare_data
+            own = generators.GLOBAL_GENERATORS | generators.current_gpu_generator()
+            generators.set_states(own, self.broadcast(generators.get_states(own)))
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Returns the object of rank ``src``. Collective."""
@@ -151,6 +159,7 @@ class DataParallelStrategy:
         """Applies ``sync_batchnorm``, and keeps the metrics from adding the ranks' equal states."""
         if self._layer_sync is not None:
             hvd.convert_sync_batchnorm(self.model)
+        add_layers_of(self.model)  # outside divided calls, all of them get whole batches
         metric = importlib.import_module("torchmetrics").Metric
         for each in self.model.modules():
             if isinstance(each, metric):
@@ -219,7 +228,34 @@ class DataParallelStrategy:
             # PyTorch's optimizers call the closure first, so it may as well precede the step.
             closure = _called_once_ahead(closure)
         wrapper = self._wrappers.get(optimizer, optimizer)
-        return self._base.optimizer_step(wrapper, closure, model, **kwargs)
+        with _hooks_getting(optimizer, self.precision_plugin):
+            return self._base.optimizer_step(wrapper, closure, model, **kwargs)
+
+
+@contextmanager
+def _hooks_getting(optimizer: Optimizer, precision: Any) -> Iterator[None]:
+    """Returns a context in which the hooks of a step get ``optimizer`` instead of its wrapper."""
+    call_hooks = precision._after_closure
+    precision._after_closure = lambda model, _wrapper: call_hooks(model, optimizer)
+    try:
+        yield
+    finally:
+        del precision._after_closure
+
+
+@functools.cache
+def _patch_loader_update(package: str) -> None:
+    """Makes Lightning give a new sampler to the original of a ``parallel_loader``."""
+    connector: Any = importlib.import_module(f"{package}.trainer.connectors.data_connector")
+    original = connector._update_dataloader
+
+    @functools.wraps(original)
+    def update(dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(dataloader, ParallelLoader):
+            return dataloader._with_original(original(dataloader._original, *args, **kwargs))
+        return original(dataloader, *args, **kwargs)
+
+    connector._update_dataloader = update
 
 
 def _called_once_ahead(closure: Callable[[], Any]) -> Callable[[], Any]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 import hora.torch as hvd
+import numpy
 import pytest
 import torch
 import torch.distributed as dist
@@ -394,6 +395,85 @@ def test_sync_batchnorm_normalizes_the_whole_batch(compare):
         return run.fit(module, sync_batchnorm=True, limit_train_batches=4)
 
     compare(script)
+
+
+def test_batch_norm_outside_the_call_counts_each_row_once(compare):
+    def script(run):
+        module = run.Module()
+        module.head = nn.BatchNorm1d(4)
+        module.loss = lambda x: contrastive_loss(module.head(module.encoder(*x[:2])), x[2])
+        return run.fit(module, sync_batchnorm=True, limit_train_batches=4)
+
+    compare(script)
+
+
+@pytest.mark.parametrize("accumulation", [1, 3])
+def test_hooks_get_the_optimizer_of_the_module(compare, accumulation):
+    def script(run):
+        class Module(run.Module):
+            def configure_optimizers(self):
+                self.own = torch.optim.SGD(self.parameters(), 0.1)
+                return self.own
+
+            def on_before_optimizer_step(self, optimizer):
+                assert optimizer is self.own
+                nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 0.5)
+
+            def configure_gradient_clipping(self, optimizer, **_):
+                assert optimizer is self.own
+
+        return run.fit(Module(), accumulate_grad_batches=accumulation)
+
+    compare(script)
+
+
+def test_ranks_take_the_generators_of_rank_0_after_prepare_data(compare):
+    def script(run):
+        module = run.Module()
+        if run.is_divided:
+            module.prepare_data = draw
+        else:  # Lightning would omit the hook in the reference of rank 1
+            draw()
+        return run.fit(module), draw()
+
+    def draw():
+        return torch.rand(()), random.random(), numpy.random.rand()
+
+    compare(script)
+
+
+@both_packages
+@pytest.mark.parametrize("origin", ["hook", "argument"])
+def test_parallel_loader_predicts_and_overfits(compare, origin):
+    def script(run):
+        def loader(**options):
+            plain = DataLoader(module.data, batch_size=7, **options)
+            return hvd.parallel_loader(plain) if run.is_divided else plain
+
+        class Writer(run.lightning.callbacks.BasePredictionWriter):
+            def write_on_batch_end(self, trainer, module, prediction, batch_indices, *_):
+                indices.extend(batch_indices)
+
+        module, indices = run.Module(), []
+        module.train_dataloader = lambda: loader(shuffle=True)
+        module.predict_dataloader = lambda: loader(drop_last=True)
+        is_hook = origin == "hook"
+        run.trainer(overfit_batches=2).fit(module, None if is_hook else module.train_dataloader())
+        trainer = run.trainer(callbacks=[Writer()])
+        predictions = trainer.predict(module, None if is_hook else module.predict_dataloader())
+        assert indices == list(range(ROWS)) or not hvd.is_primary()
+        return module.state_dict(), predictions
+
+    compare(script)
+
+
+@pytest.mark.parametrize("strategy", ["hora", STRATEGY])
+@pytest.mark.parametrize(("listed", "visible"), [(1, 1), (1, 8), (8, 8)])
+def test_strategy_selects_a_gpu_that_the_rank_sees(lightning, strategy, listed, visible):
+    chosen = lightning.Trainer(strategy=strategy, accelerator="cpu", logger=False).strategy
+    chosen.parallel_devices = [torch.device("cuda", index) for index in range(listed)]
+    with mock.patch.object(torch.cuda, "device_count", return_value=visible):
+        assert chosen.root_device.index == (0 if visible == 1 else hvd.local_rank())
 
 
 class Noisy(TensorDataset):

@@ -110,6 +110,14 @@ class ParallelLoader(DataLoader[T_co]):
         self._prepare_pass()
         return BatchIterator(self._part_loader, self.collate_fn, self._divided, self._thread)
 
+    def _with_original(self, loader: DataLoader[T_co]) -> ParallelLoader[T_co]:
+        """Returns a loader like this one for a variant of the original, as a trainer creates."""
+        _check_loader(loader)
+        result = type(self)(loader, self._divided)
+        for name in *_SETTINGS, "collate_fn", "worker_init_fn":
+            setattr(result, name, getattr(self, name))
+        return result
+
     def _create_part_loader(self) -> None:
         source_type = StatefulPartSource if has_state(self.dataset) else PartSource
         sampler_type = StatefulTaskSampler if has_state(self.batch_sampler) else TaskSampler
