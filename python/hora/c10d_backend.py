@@ -38,6 +38,10 @@ def register() -> None:
         _request_spare_at_startup()
     if os.environ.get("HORA_COMPRESS"):
         _compress_ddp_or_warn()
+    if os.environ.get("HORA_GPUS_PER_RANK"):
+        from hora.torch_patches.gpu_indices import patch_gpu_indices
+
+        patch_gpu_indices()
 
 
 def _request_spare_at_startup() -> None:

@@ -101,6 +101,50 @@ assert [gpu for gpu in range(3) if torch.cuda.max_memory_allocated(gpu)] == [{ex
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.allow_stderr("without the rank-local state", "may be invalid")
+def test_replacement_in_a_ddp_job_selects_its_gpu_before_it_joins(tmp_path):
+    script = """
+import os, torch, torch.distributed as dist, hora.torch as hvd
+
+dist.init_process_group("hora")
+assert hvd.device().index == dist.get_rank()
+device = hvd.set_device(1 - hvd.local_rank())
+is_replacement = os.path.exists(os.environ["MARKER"])
+
+@hvd.elastic.run
+def train(state):
+    if is_replacement:
+        print(hvd.device(), torch.cuda.current_device())
+    elif hvd.rank() == 1:
+        os.mkdir(os.environ["MARKER"])
+        os.kill(os.getpid(), 9)
+    dist.all_reduce(torch.ones(1, device=device))
+
+train(hvd.elastic.TorchState())
+"""
+    horarun = "horarun", "-np", "2", "--min-np", "2", "--no-prefix"
+    result = run(script, *horarun, MARKER=str(tmp_path / "killed"))
+    assert (result.returncode, result.stdout) == (0, "cuda:0 0\n"), result.stderr
+
+
+def test_local_rank_names_the_only_gpu_of_a_rank_as_in_accelerate():
+    script = """
+import os, torch, torch.distributed as dist
+
+index = int(os.environ["LOCAL_RANK"])
+dist.init_process_group("hora")
+model = torch.nn.Linear(1, 1, bias=False).cuda()
+wrapped = torch.nn.parallel.DistributedDataParallel(model, device_ids=[index], output_device=index)
+wrapped(torch.tensor([float(index)])).backward()
+dist.barrier(device_ids=[index])
+assert model.weight.grad.item() == 0.5
+dist.destroy_process_group()
+"""
+    horarun = "horarun", "-np", "2", "--gpus-per-rank", "1", "--gpu-backend", "staged"
+    result = run(script, *horarun, CUDA_VISIBLE_DEVICES="0,1")
+    assert result.returncode == 0, result.stderr
+
+
 def test_nccl_starts_on_a_stack_of_8_mib_if_the_default_is_smaller():
     script = """
 import torch, cuda_simulator, hora.torch as hvd

@@ -28,11 +28,24 @@ _LAYOUT = struct.Struct("6i")  # The topology; all zeros while the rank is in no
 _writer_pid = 0  # The PID of the rank that owns `_memory`.
 _memory: mmap.mmap | None = None
 _cached: _core.Topology | None = None  # The last topology in `_memory` that was not all zeros.
+_expected: _core.Topology | None = None  # Only before this process joins its first group.
+
+
+def expect_topology(topology: tuple[int, ...]) -> None:
+    """Sets the result of ``current_topology`` for a process that runs its setup code alone."""
+    global _expected  # noqa: PLW0603
+    _expected = _core.Topology(*topology)
+
+
+def is_topology_expected() -> bool:
+    """Returns whether this process has called ``expect_topology``, and joined no group since."""
+    return _expected is not None
 
 
 def publish_topology(topology: tuple[int, ...]) -> None:
     """Publishes the topology of the group that this process has joined."""
-    global _cached, _memory, _writer_pid  # noqa: PLW0603
+    global _cached, _expected, _memory, _writer_pid  # noqa: PLW0603
+    _expected = None
     if _memory is None or _writer_pid != os.getpid():
         _writer_pid, _memory = os.getpid(), _new_memory()
     _memory[:] = _LAYOUT.pack(*topology)
@@ -48,7 +61,7 @@ def clear_topology() -> None:
 
 
 def has_topology() -> bool:
-    """Returns whether ``current_topology`` would succeed."""
+    """Returns whether this process or its parent rank is in a group."""
     return _core.is_initialized() or _parent_topology() is not None
 
 
@@ -58,7 +71,8 @@ def current_topology() -> _core.Topology:
     Raises ``NotInitializedError``.
     """
     # Unlike the core's topology, the published one is by real hosts; see ``Bootstrap.hosts``.
-    return _parent_topology() or (_cached if _core.is_initialized() else None) or _core.topology()
+    own = _cached if _core.is_initialized() else _expected
+    return _parent_topology() or own or _core.topology()
 
 
 def is_worker() -> bool:

@@ -7,9 +7,12 @@ import sys
 import torch
 
 from hora import _core, runtime
+from hora.core.worker_topology import is_topology_expected
 from hora.errors import UsageError
 
 __all__ = ["device", "record_current_stream", "set_device"]
+
+_pending: int | None = None  # the GPU that a replacement has selected before it joins the group
 
 
 def device() -> torch.device:
@@ -20,7 +23,7 @@ def device() -> torch.device:
     """
     if not torch.cuda.is_available():
         return torch.device("cpu")
-    chosen = _core.chosen_device() if runtime.is_initialized() else None
+    chosen = _core.chosen_device() if runtime.is_initialized() else _pending
     if chosen is None:
         chosen = runtime.local_rank() % torch.cuda.device_count()
     return torch.device("cuda", chosen)
@@ -44,9 +47,20 @@ def set_device(device: int | str | torch.device | None = None) -> torch.device:
     if chosen.type == "cpu":
         return chosen
     _check_cuda_device(chosen)
-    _core.choose_device(chosen.index)
+    if is_topology_expected():
+        global _pending  # noqa: PLW0603
+        _pending = chosen.index
+    else:
+        _core.choose_device(chosen.index)
     torch.cuda.set_device(chosen)
     return chosen
+
+
+def _choose_pending_device() -> None:
+    global _pending
+    index, _pending = _pending, None
+    if index is not None:
+        _core.choose_device(index)
 
 
 def receiving_gpu() -> torch.device:
@@ -145,3 +159,4 @@ def _launch_needs() -> tuple[bool, bool]:
 _core.set_cuda_callbacks(
     _current_stream, _allocate, record_current_stream, _empty_cache, _launch_needs
 )
+runtime.add_init_hook(_choose_pending_device)

@@ -196,6 +196,29 @@ def test_loss_of_a_rank_interrupts_the_ranks_that_do_not_need_it(tmp_path, activ
     assert (code, set(out.split())) == (0, {"recovered"}), err
 
 
+_SETUP_WITH_RANKS = """
+import os, sys, hora.torch as hvd, torch, torch.distributed as dist
+dist.init_process_group("hora")
+place = hvd.rank(), hvd.size(), hvd.local_rank(), hvd.local_size(), hvd.cross_rank()
+print(*place, hvd.set_device() == hvd.device(), flush=True)
+@hvd.elastic.run
+def train(state):
+    if hvd.rank() == 1 and not os.path.exists(sys.argv[1]):
+        os.mkdir(sys.argv[1])
+        os.kill(os.getpid(), 9)
+    dist.barrier()
+train(hvd.elastic.TorchState())
+"""
+
+
+@pytest.mark.cpu_bound
+def test_setup_code_of_a_replacement_in_a_ddp_job_knows_its_rank(tmp_path):
+    command = (sys.executable, "-c", _SETUP_WITH_RANKS, str(tmp_path / "has_failed"))
+    code, out, err = run_job("-np", "2", "--min-np", "2", *command, python=forked_python())
+    assert code == 0, err
+    assert sorted(out.splitlines()) == ["0 2 0 2 0 True", "1 2 1 2 0 True", "1 2 1 2 0 True"]
+
+
 def test_non_elastic_script_fails_with_root_cause(tmp_path):
     text = f"""{BARE}
 import os

@@ -22,6 +22,7 @@ from torch.distributed.distributed_c10d import _world
 
 from hora import _core, runtime
 from hora._internal.script_warnings import warn
+from hora.core.worker_topology import expect_topology
 from hora.elastic import Recoverable, allows_new_root, attempts
 from hora.elastic.stages.replay import stages
 from hora.errors import (
@@ -45,6 +46,7 @@ from hora.torch.elastic.distributed import ddp, ddp_state, fsdp
 from hora.torch.elastic.distributed.elastic_group import ElasticProcessGroup, elastic_backend_of
 from hora.torch.objects import allgather_object, broadcast_object
 
+_HOST_VARIABLES = "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"
 _STORE = "hora.elastic.store"  # the prefix of the names of its collectives
 # Rank 0 listens before it sends the address. PyTorch would retry a refused connection for minutes.
 _STORE_CONNECT_TIMEOUT = timedelta(seconds=5)
@@ -106,6 +108,8 @@ class GroupRecovery:
         if store is None:
             store = HashStore()
             rank, size = _initial_position()
+            if not runtime.is_initialized():  # the first processes have got answers from hora too
+                expect_topology((rank, size, *(int(os.environ[name]) for name in _HOST_VARIABLES)))
         else:
             rank, size = runtime.rank(), runtime.size()
         self._is_initializing = True
