@@ -34,6 +34,11 @@ gpu_step(np1 slices ${horarun} -np 1 --gpus-per-rank 1 "${python}" -c
 # With a GPU for each rank, `auto` selects NCCL. Otherwise it selects staging.
 gpu_step(np2 np2-auto ${horarun} -np 2 --gpu-backend auto ${pytest} tests/gpu)
 gpu_step(np2 np2-auto-parallel ${horarun} -np 2 --gpu-backend auto ${pytest} ${parallel})
+# NCCL takes ranks with different host IDs for hosts, so these run its kernels even on one GPU.
+set(as_host env NCCL_NET=Socket NCCL_SOCKET_IFNAME==lo NCCL_NVLS_ENABLE=0 NCCL_MNNVL_ENABLE=0
+            sh -c [[NCCL_HOSTID=rank-$RANK exec "$@"]] sh)
+gpu_step(np2 np2-nccl ${horarun} -np 2 --gpu-backend nccl ${as_host} ${pytest} tests/gpu)
+gpu_step(np2 self-test "${python}" -m hora.cli test --gpu --seconds 5)
 gpu_step(np4 np4-auto ${horarun} -np 4 --gpu-backend auto ${pytest} -m depends_on_size tests/gpu)
 gpu_step(np4 np4-staged ${horarun} -np 4 --gpu-backend staged ${pytest} tests/gpu)
 gpu_step(np4 np4-staged-parallel ${horarun} -np 4 --gpu-backend staged ${pytest} --device=cuda

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the GPU tests: the kernels against their CPU versions, the multi-rank tests with GPU tensors
-# (1 rank over NCCL; 2 and 4 ranks sharing the GPU, staged through host memory) and
-# compute-sanitizer. gpu_suite.cmake defines them. Without nvcc and a GPU, prints a message and
+# (1 and 2 ranks over NCCL; 2 and 4 ranks staged through host memory) and compute-sanitizer. One
+# GPU is enough. gpu_suite.cmake defines them. Without nvcc and a GPU, prints a message and
 # succeeds.
 #
 # Usage: tools/run_gpu_tests.sh [CTEST_OPTION...], for example --rerun-failed. --list runs nothing.

@@ -634,6 +634,9 @@ def is_initialized() -> bool: ...
 def topology() -> Topology:
     """Returns this rank's position in the group. Raises ``NotInitializedError``."""
 
+def gpu_identity(uuid: str) -> str:
+    """Returns a name that is equal on the ranks that NCCL considers to share the GPU ``uuid``."""
+
 def choose_device(index: int) -> None:
     """Selects this rank's GPU; ``submit`` also selects the GPU of its tensors.
 

@@ -382,6 +382,8 @@ ncclResult_t ncclCommInitRank(ncclComm_t* created, int size, ncclUniqueId id, in
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* created, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
   if (is_start_failing) return ncclSystemError;
+  const char* const network = std::getenv("NCCL_NET");
+  if (network != nullptr && strcasecmp(network, "Socket") != 0) return ncclInvalidUsage;
   RecordStartStack();
   DelayStart();
   Dl_info caller{};
@@ -394,13 +396,16 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* created, int size, ncclUniqueId 
     comm->is_of_pytorch = caller.dli_fname != nullptr && std::strstr(caller.dli_fname, "libtorch");
     Exchange exchange =
         NextExchange(comm, "init", Concat("ncclCommInitRank(", size, ")"), rank, size);
-    exchange.Send(Concat(simulator.GpuId(device)));
+    // The payload is the GPU and the host's ID. NCCL compares GPUs only within a host.
+    const char* const host = std::getenv("NCCL_HOSTID");
+    exchange.Send(Concat(simulator.GpuId(device), " ", host == nullptr ? "" : host));
     return Complete(simulator, comm, [comm, exchange]() mutable {
       if (!exchange.Receive()) return false;
+      std::set<std::string> gpus;
       for (int peer = 0; peer < comm->size; ++peer) {
         comm->gpus.push_back(std::stoull(exchange.payload(peer)));
+        gpus.insert(exchange.payload(peer));
       }
-      const std::set<std::uint64_t> gpus(comm->gpus.begin(), comm->gpus.end());
       if (std::ssize(gpus) != comm->size) comm->error = ncclInvalidUsage;  // a duplicate GPU
       return true;
     });

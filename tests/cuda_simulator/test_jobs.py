@@ -194,7 +194,36 @@ except hvd.HorovodInternalError as error:
     assert result.stdout.count("raised: NCCL, rank 1 (cuda:1)") == 2, result.stdout
 
 
+def test_error_of_a_missing_nccl_network_names_the_variables_and_not_a_shared_gpu():
+    script = """
+import pytest, torch, hora.torch as hvd
+
+hvd.init()
+with pytest.raises(hvd.HoraError, match="invalid usage.*check the NCCL_ variables") as raised:
+    hvd.allreduce(torch.ones(1, device=hvd.set_device()))
+assert "one GPU" not in str(raised.value)
+"""
+    result = run(script, NCCL_NET="IB", HORA_NCCL_SINGLE_RANK="1")
+    assert result.returncode == 0, result.stderr
+
+
 # --- hora test ---
+
+
+def test_self_test_runs_two_ranks_on_nccl_and_kills_one_if_there_is_one_gpu():
+    result = subprocess.run(
+        ["hora", "test", "--gpu", "--seconds", "1", "--json"],
+        env=os.environ | {"CUDA_SIMULATOR_DEVICES": "1"},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    report = json.loads(result.stdout)
+    assert report["ranks"] == 2 and report["warnings"] == []  # a fallback to staging would warn
+    assert {part["state"] for part in report["parts"].values()} == {"passed"}
+    assert report["parts"].keys() >= {"PyTorch's NCCL", "a dying rank"}
 
 
 def test_self_test_passes_although_nccl_starts_slowly():

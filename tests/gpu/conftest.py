@@ -63,6 +63,14 @@ def hvd(group):
     return group
 
 
+@pytest.fixture(scope="session")
+def shares_gpu(group):
+    """Whether NCCL considers any two ranks to share a GPU."""
+    from hora.torch.distributed.nccl_groups import gpu_identity
+
+    return len(set(group.allgather_object(gpu_identity(group.device())))) < group.size()
+
+
 @pytest.fixture
 def simulator():
     """The functions that control simulated GPUs. Skips the test on a real GPU."""

@@ -46,8 +46,8 @@ def test_another_thread_polls_a_barrier_without_using_gpu_0(hvd, world):
 
 
 @pytest.mark.parametrize("kind", ["hora", "nccl", "split"])
-def test_subgroup_inherits_the_device(hvd, world, kind):
-    if kind == "nccl" and hvd.local_size() > torch.cuda.device_count():
+def test_subgroup_inherits_the_device(hvd, world, shares_gpu, kind):
+    if kind == "nccl" and shares_gpu:
         pytest.skip("NCCL needs one GPU per rank")
     ranks = list(range(1, hvd.size()))
     if kind == "split":

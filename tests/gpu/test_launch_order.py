@@ -18,9 +18,9 @@ BACKENDS = [DEFAULT, *sorted(INSTALLED & {"nccl-lazy", "nccl-legacy"})]
 
 
 @pytest.fixture(scope="module", params=[*BACKENDS, "nccl with debug checks"])
-def nccl(group, tmp_path_factory, request):
+def nccl(group, shares_gpu, tmp_path_factory, request):
     """A default group of each of PyTorch's NCCL backends."""
-    if group.local_size() > torch.cuda.device_count():
+    if shares_gpu:
         pytest.skip("NCCL needs one GPU per rank")
     folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
     options = {"rank": group.rank(), "world_size": group.size()}

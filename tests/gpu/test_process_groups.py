@@ -316,11 +316,10 @@ def test_every_operation_of_a_process_group_is_routed():
     assert with_tensors - {"new_window"} <= vars(routing_group.RoutingProcessGroup).keys()
 
 
-def test_route_follows_the_hosts_and_the_setting(world, hvd):
+def test_route_follows_the_hosts_and_the_setting(world, hvd, shares_gpu):
     backend = os.environ.get("HORA_GPU_BACKEND")
     is_encrypted = backend == "auto" or (not backend and os.environ.get("HORA_DATA_PLANE") == "tls")
-    gpus = hvd.allgather_object(str(torch.cuda.get_device_properties(hvd.device()).uuid))
-    is_possible = backend != "staged" and len(set(gpus)) == hvd.size()
+    is_possible = backend != "staged" and not shares_gpu
     assert (backend_of(world).device_group is not None) == (
         is_possible and not (is_encrypted and hvd.cross_size() > 1)
     )

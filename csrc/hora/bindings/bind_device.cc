@@ -12,6 +12,7 @@
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
+#include "hora/collectives/nccl/nccl_variables.h"
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/cuda/launch_lock.h"
 
@@ -30,7 +31,7 @@ class ExternalLaunches {
  public:
   ExternalLaunches(const std::string& plugin_directory, int device)
       : runtime_(ValueOrRaise(OpenCuda(plugin_directory))),
-        lock_(LaunchLock::Of(ValueOrRaise(runtime_->GetProperties(device)).uuid)),
+        lock_(LaunchLock::Of(GpuIdentity(ValueOrRaise(runtime_->GetProperties(device)).uuid))),
         events_(std::make_shared<EventPool>(runtime_, device)) {}
 
   // The wait is bounded, because every wait of the lock's holder has a deadline.
@@ -70,6 +71,7 @@ void BindDevice(py::module_& module) {
       .def(py::init<const std::string&, int>(), py::arg("plugin_directory"), py::arg("device"))
       .def("begin", &ExternalLaunches::Begin, py::arg("stream"))
       .def("end", &ExternalLaunches::End, py::arg("stream"));
+  module.def("gpu_identity", py::overload_cast<std::string_view>(&GpuIdentity), py::arg("uuid"));
   module.def("choose_device", &Select, py::arg("index"));
   module.def("chosen_device", [] { return CurrentEngine()->device().index(); });
   module.def(

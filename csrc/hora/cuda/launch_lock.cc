@@ -5,12 +5,12 @@
 
 namespace hora {
 
-std::shared_ptr<LaunchLock> LaunchLock::Of(const std::string& uuid) {
+std::shared_ptr<LaunchLock> LaunchLock::Of(const std::string& gpu) {
   static auto* const locks = new std::map<std::string, std::weak_ptr<LaunchLock>>();  // never freed
   static Mutex mutex;
   const MutexLock lock(mutex);
-  std::shared_ptr<LaunchLock> found = (*locks)[uuid].lock();
-  if (found == nullptr) (*locks)[uuid] = found = std::make_shared<LaunchLock>();
+  std::shared_ptr<LaunchLock> found = (*locks)[gpu].lock();
+  if (found == nullptr) (*locks)[gpu] = found = std::make_shared<LaunchLock>();
   return found;
 }
 

@@ -24,8 +24,8 @@ class LaunchLock : public std::enable_shared_from_this<LaunchLock> {
  public:
   enum class State { kAvailable, kHeld, kExternalPending };
 
-  // Returns this process's lock for the GPU with this UUID.
-  static std::shared_ptr<LaunchLock> Of(const std::string& uuid);
+  // Returns this process's lock for the GPU with this GpuIdentity.
+  static std::shared_ptr<LaunchLock> Of(const std::string& gpu);
 
   // Waits until Acquire would succeed. Fails only if the device does.
   Status AwaitAvailable(DeviceRuntime& runtime, TimePoint deadline);

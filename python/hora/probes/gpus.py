@@ -135,6 +135,16 @@ def driver_version() -> str | None:
     return first_line(text) if code == 0 else None
 
 
+def is_exclusive(gpu: Gpu) -> bool:
+    """Returns whether nvidia-smi reports that only one process may use the GPU."""
+    program = shutil.which("nvidia-smi")
+    if program is None:
+        return False
+    query = ["--query-gpu=compute_mode", "--format=csv,noheader"]
+    code, text = run_probe([program, f"--id={gpu.uuid}", *query])
+    return code == 0 and first_line(text).startswith("Exclusive")
+
+
 def listed_gpus() -> list[str]:
     """Returns the UUIDs of this host's GPUs. A partitioned GPU is replaced by its MIG slices.
 

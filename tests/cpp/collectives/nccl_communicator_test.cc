@@ -39,7 +39,7 @@ TEST_F(NcclCommunicatorTest, CreateRejectsInvalidUniqueId) {
 TEST_F(NcclCommunicatorTest, CreateReportsImmediateNcclError) {
   control_.faults.creation = nccl::Result::kInvalidUsage;
   ExpectError(Create(OptionsOf(0, 1)).error(), StatusCode::kInvalidArgument,
-              {"invalid usage (injected fault)", "two ranks on one GPU"});
+              {"invalid usage (injected fault)", "check the NCCL_ variables"});
   control_.faults.creation = nccl::Result::kUnhandledCudaError;
   ExpectError(Create(OptionsOf(0, 1)).error(), StatusCode::kInternal, {"NCCL_DEBUG=WARN"});
 }

@@ -10,7 +10,7 @@ namespace {
 
 GpuCapabilities CapsOf(int gpu, const std::string& requested = "auto", int version = 22809) {
   return {.requested = requested,
-          .uuid = "GPU-" + std::to_string(gpu),
+          .gpu = "GPU-" + std::to_string(gpu),
           .nccl_version = version,
           .nccl_error = version == 0 ? "libnccl.so.2 is not installed" : "",
           .error = {}};
@@ -137,7 +137,7 @@ TEST(GpuCapabilities, RoundTripsThroughText) {
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();
   EXPECT_EQ(read.requested, "nccl");
-  EXPECT_EQ(read.uuid, "GPU-3");
+  EXPECT_EQ(read.gpu, "GPU-3");
   EXPECT_EQ(read.nccl_version, 0);
   EXPECT_EQ(read.nccl_error, "libnccl.so.2 is not installed");
   EXPECT_EQ(read.error, "one two");
@@ -146,7 +146,7 @@ TEST(GpuCapabilities, RoundTripsThroughText) {
 TEST(GpuCapabilities, TruncatesLongFields) {
   const std::string large(5000, 'x');
   const GpuCapabilities caps{
-      .requested = large, .uuid = large, .nccl_version = 1, .nccl_error = large, .error = large};
+      .requested = large, .gpu = large, .nccl_version = 1, .nccl_error = large, .error = large};
   const std::string text = caps.ToText();
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();

@@ -7,6 +7,7 @@
 
 #include "engine/device_job.h"
 #include "hora/base/format.h"
+#include "hora/collectives/nccl/nccl_variables.h"
 #include "hora/cuda/launch_lock.h"
 #include "support/awaiting.h"
 #include "support/status_assertions.h"
@@ -22,7 +23,7 @@ using testing::UserStream;
 constexpr Duration kObservationTime = std::chrono::milliseconds(50);
 
 std::shared_ptr<LaunchLock> LaunchLockOf(DeviceJob& job, int device) {
-  return LaunchLock::Of(job.device().GetProperties(device)->uuid);
+  return LaunchLock::Of(GpuIdentity(job.device().GetProperties(device)->uuid));
 }
 
 // Each GPU runs its operations in launch order, so a cycle in that order would time out.

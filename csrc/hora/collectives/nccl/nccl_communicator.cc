@@ -41,7 +41,7 @@ std::string_view HintFor(nccl::Result result) {
     case nccl::Result::kRemoteError:
       return "a rank has exited or is unreachable; check the other ranks' logs first";
     case nccl::Result::kInvalidUsage:
-      return "two ranks on one GPU need NCCL 2.30 with NCCL_MULTI_RANK_GPU_ENABLE=1";
+      return "check the NCCL_ variables and /etc/nccl.conf, and set NCCL_DEBUG=WARN for details";
     default:
       return "set NCCL_DEBUG=WARN for details";
   }

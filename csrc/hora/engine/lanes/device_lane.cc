@@ -13,6 +13,7 @@
 #include "hora/base/logging.h"
 #include "hora/collectives/hierarchical/columns.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
+#include "hora/collectives/nccl/nccl_variables.h"
 #include "hora/cuda/capture_mode_guard.h"
 #include "hora/cuda/device_guard.h"
 #include "hora/engine/lanes/allgather_strings.h"
@@ -172,7 +173,7 @@ Status DeviceLane::Open() {
   if (opening.selection.backend != GpuBackend::kStaged) {
     {
       const MutexLock lock(mutex_);
-      launch_lock_ = LaunchLock::Of(local.uuid);
+      launch_lock_ = LaunchLock::Of(local.gpu);
     }
     // Creation synchronizes the device and the ranks, so it needs a place in the launch order too.
     const Result<LaunchGuard> guard = LockLaunches(*opening.opened, /*is_reserved=*/false);
@@ -253,7 +254,7 @@ GpuCapabilities DeviceLane::Prepare(Opening& opening) {
     caps.error = (!properties ? properties.error() : !stream ? stream.error() : current).message();
     return caps;
   }
-  caps.uuid = properties->uuid;
+  caps.gpu = GpuIdentity(properties->uuid);
   opening.opened = std::make_unique<Opened>(runtime, *index, std::move(*stream),
                                             [device = device_] { device->EmptyAllocatorCache(); });
   if (options_.config.backend == "staged") return caps;

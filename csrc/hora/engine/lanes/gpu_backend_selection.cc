@@ -70,8 +70,8 @@ Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& globa
 // Returns the reason why NCCL cannot be used, or "" if it can.
 std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
                               const RankMap& global_ranks) {
-  for (const auto& [uuid, ranks] :
-       GroupRanksBy(all_caps, [](const auto& caps) { return caps.uuid; })) {
+  for (const auto& [gpu, ranks] :
+       GroupRanksBy(all_caps, [](const auto& caps) { return caps.gpu; })) {
     if (ranks.count() == 1) continue;
     return fmt::format(
         "{} share a GPU. To give each rank its own GPU, call hvd.set_device() before the script "
@@ -93,7 +93,7 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
 
 std::string GpuCapabilities::ToText() const {
   return fmt::format("{}\n{}\n{}\n{}\n{}\n{:d}\n", ToLine(requested, kMaxNameFieldBytes),
-                     ToLine(uuid, kMaxNameFieldBytes), nccl_version,
+                     ToLine(gpu, kMaxNameFieldBytes), nccl_version,
                      ToLine(nccl_error, kMaxErrorBytes), ToLine(error, kMaxErrorBytes),
                      registers_buffers);
 }
@@ -115,7 +115,7 @@ Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
         Error(StatusCode::kInternal, "invalid GPU capabilities: NCCL version '{}'", fields[2]));
   }
   return GpuCapabilities{.requested = std::string(fields[0]),
-                         .uuid = std::string(fields[1]),
+                         .gpu = std::string(fields[1]),
                          .nccl_version = *version,
                          .nccl_error = std::string(fields[3]),
                          .error = std::string(fields[4]),

@@ -14,7 +14,7 @@ namespace hora {
 // One rank's GPU capabilities, which that rank sends to all other ranks.
 struct GpuCapabilities {
   std::string requested;           // HORA_GPU_BACKEND
-  std::string uuid;                // identifies the GPU or MIG instance
+  std::string gpu;                 // see GpuIdentity
   int nccl_version = 0;            // 0 if NCCL is unavailable
   std::string nccl_error;          // why NCCL is unavailable
   std::string error;               // why this rank cannot use a GPU; empty if it can

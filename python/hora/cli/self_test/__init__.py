@@ -45,7 +45,7 @@ from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
 from hora.launch.options.flags import argparse_type
 from hora.launch.options.parser import build_parser
-from hora.probes.gpus import probe_gpus
+from hora.probes.gpus import Gpu, is_exclusive, probe_gpus
 
 _FORMAT = 1
 _SECONDS = "30"
@@ -68,7 +68,7 @@ def main(argv: Sequence[str]) -> int:
     args, flags = parser.parse_known_args(argv)
     flags = _flags(args, flags)
     try:
-        flags = _with_default_size(flags, args.gpu)
+        flags, shares_gpu = _with_default_size(flags, args.gpu)
         spec = parse([*flags, "--", sys.executable], "hora test")
     except UsageError as error:
         print(f"hora test: {error}\nTry 'hora test --help'.", file=sys.stderr)
@@ -78,7 +78,8 @@ def main(argv: Sequence[str]) -> int:
     begin = time.monotonic()
     with raise_on_signal():
         try:
-            report = _run(flags, float(args.seconds), spec.size, args.json, args.gpu)
+            devices = {"gpu": args.gpu, "shares_gpu": shares_gpu}
+            report = _run(flags, float(args.seconds), spec.size, args.json, devices)
         except Interrupted as error:
             print("hora test: interrupted; all ranks have exited", file=sys.stderr)
             return 128 + int(error.args[0])
@@ -127,7 +128,8 @@ def _parser() -> ArgumentParser:
         "--gpu",
         action="store_true",
         help="test CUDA tensors, side streams, mixed-precision training, PyTorch's NCCL backend "
-        "and a late rank, by default on one rank per GPU, and describe the host for a bug report",
+        "and a late rank, by default on one rank per GPU or on two ranks if there is one GPU, and "
+        "describe the host for a bug report",
     )
     parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
     parser.other_options = build_parser("hora test").options()
@@ -140,22 +142,39 @@ def _flags(args: argparse.Namespace, others: Sequence[str]) -> list[str]:
     return flags + [f"{flag}={value}" for flag, value in values.items() if value is not None]
 
 
-def _with_default_size(flags: list[str], on_gpu: bool = False) -> list[str]:
-    """Adds a default number of ranks if the flags do not determine one. Raises UsageError."""
+def _with_default_size(flags: list[str], on_gpu: bool = False) -> tuple[list[str], bool]:
+    """Adds a default number of ranks if the flags do not determine one. Raises UsageError.
+
+    Also returns whether the added ranks must share the host's only GPU to test NCCL.
+    """
     try:
         parse([*flags, "--", sys.executable], "hora test")
     except UsageError:
         if any(flag.startswith("--num-proc=") for flag in flags):
             raise
         size = max(2, min(_MAX_DEFAULT_RANKS, len(os.sched_getaffinity(0))))
+        shares_gpu = False
         if on_gpu:
-            size = max(1, len(probe_gpus().gpus))
-        return [*flags, f"--num-proc={size}"]
-    return flags
+            gpus = probe_gpus().gpus
+            shares_gpu = len(gpus) == 1 and _may_share(gpus[0], flags)
+            size = 2 if shares_gpu else max(1, len(gpus))
+        return [*flags, f"--num-proc={size}"], shares_gpu
+    return flags, False
 
 
-def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: bool) -> Report:
-    report = Report(on_gpu, None if as_json else _print_verdict)
+def _may_share(gpu: Gpu, flags: list[str]) -> bool:
+    """Returns whether the options and the GPU allow two ranks on it."""
+    spec = parse([*flags, "--num-proc=1", "--", sys.executable], "hora test")
+    if spec is None or {**os.environ, **spec.settings}.get("HORA_GPUS_PER_RANK"):
+        return False
+    return not is_exclusive(gpu)
+
+
+def _run(
+    flags: list[str], limit_s: float, size: int, as_json: bool, devices: Mapping[str, bool]
+) -> Report:
+    """Runs both jobs. ``devices`` has the entries of a task that select the ranks' devices."""
+    report = Report(devices["gpu"], None if as_json else _print_verdict)
     with _progress(limit_s) as show:
 
         def on_message(message: dict[str, Any]) -> None:
@@ -168,7 +187,7 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: boo
         if not report.passed:
             return report
         work_s = limit_s * (1 - _FAILURE_TEST_SHARE)
-        task = {"part": "work", "seconds": work_s, "gpu": on_gpu}
+        task = {"part": "work", "seconds": work_s, **devices}
         reason, report.warnings = _run_job(flags, task, limit_s, on_message)
         report.end_work(reason)
         if size == 1:
@@ -177,7 +196,7 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool, on_gpu: boo
             report.add(FAILURE_DETECTION, SKIPPED, "the ranks did not start")
         else:
             show(FAILURE_DETECTION)
-            task = {"part": "death", "gpu": on_gpu}
+            task = {"part": "death", **devices}
             reason, _ = _run_job(flags, task, limit_s, on_message, expects_failure=True)
             report.end_failure_test(reason)
     return report

@@ -17,6 +17,7 @@ from torch import nn
 
 import hora.torch as hvd
 from hora.cli.self_test.cases import difference
+from hora.torch.distributed.nccl_groups import gpu_identity
 
 Checks = Iterator[tuple[str, str]]  # a label, and a failure or ""
 
@@ -31,6 +32,17 @@ _LOSS_SCALE = 1024.0
 _LAG_CYCLES = 40_000_000  # about 20 ms
 _TOLERANCE = 0.01  # relative to a parameter's update; float16 rounds to about 0.001
 _LOGGED_PROBLEM = re.compile(r"hora(?:\[rank \d+\])? (?:warning|error): (.*)")
+
+
+def act_as_separate_host() -> None:
+    """Makes NCCL treat this process as a host, so that ranks with one GPU use it over loopback."""
+    os.environ.update(
+        NCCL_HOSTID=f"hora-test-{os.getpid()}",
+        NCCL_NET="Socket",
+        NCCL_SOCKET_IFNAME="=lo",
+        NCCL_NVLS_ENABLE="0",
+        NCCL_MNNVL_ENABLE="0",
+    )
 
 
 def check_side_streams(device: torch.device) -> Checks:
@@ -118,8 +130,9 @@ def _log_of_shutdown() -> str:
 
 def start_torch_nccl(device: torch.device) -> str:
     """Creates a default group of PyTorch's NCCL backend. Returns why that is impossible, or ""."""
-    uuid = str(torch.cuda.get_device_properties(device).uuid)
-    ranks = hvd.allgather_object((uuid, dist.is_nccl_available()), allow_pickle=False)
+    ranks = hvd.allgather_object(
+        (gpu_identity(device), dist.is_nccl_available()), allow_pickle=False
+    )
     if not all(has_nccl for _, has_nccl in ranks):
         return "PyTorch has no NCCL"
     if len({gpu for gpu, _ in ranks}) < len(ranks):

@@ -1,6 +1,7 @@
 """The program that each rank of ``hora test`` runs. It reports to its parent in JSON lines.
 
-Usage: python -m hora.cli.self_test.worker '{"part": "work" or "death", "seconds": S, "gpu": B}'
+Usage: python -m hora.cli.self_test.worker TASK, where the JSON object TASK is
+{"part": "work" or "death", "seconds": S, "gpu": B, "shares_gpu": B}.
 """
 
 from __future__ import annotations
@@ -328,6 +329,8 @@ def main() -> int:
     """Runs one rank."""
     task = json.loads(sys.argv[1])
     torch.set_num_threads(1)
+    if task.get("shares_gpu"):
+        gpu_checks.act_as_separate_host()
     try:
         hvd.init()
         device = torch.device("cpu")

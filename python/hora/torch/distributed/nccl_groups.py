@@ -10,7 +10,13 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, ProcessGroup, _DistributedBackendOptions
 
+from hora import _core
 from hora.torch.distributed.communicator import GroupSpec
+
+
+def gpu_identity(device: torch.device) -> str:
+    """Returns a name that is equal on the ranks that NCCL considers to share ``device``."""
+    return _core.gpu_identity(str(torch.cuda.get_device_properties(device).uuid))
 
 
 def create_nccl_group(spec: GroupSpec, device: torch.device, name: str, given: Any) -> Any:

@@ -24,7 +24,7 @@ from hora.torch.distributed.communicator import Communicator, GroupSpec
 from hora.torch.distributed.design import design
 from hora.torch.distributed.device_group import routes_by_device, start_batch, start_p2p
 from hora.torch.distributed.dist_errors import add_dist_class, raising_dist_errors
-from hora.torch.distributed.nccl_groups import PairGroup, create_nccl_group
+from hora.torch.distributed.nccl_groups import PairGroup, create_nccl_group, gpu_identity
 from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, GPU_ROUTE_TAG, PointToPoint
 from hora.torch.distributed.reductions import BITWISE
 from hora.torch.distributed.work import CombinedWork, CompletionThread, Work
@@ -271,7 +271,7 @@ class _Selection:
         gpu = ""
         setup = self._requested
         if self._requested != "staged":
-            gpu = str(torch.cuda.get_device_properties(device).uuid)
+            gpu = gpu_identity(device)
             setup += f" {torch.cuda.nccl.version()}"  # type: ignore[no-untyped-call]
         identity = self._identities[self._spec.rank] = _digest(gpu) + _digest(setup)
         self._send(identity, {0, *filter(self._is_local, range(self._spec.size))}, GPU_IDENTITY_TAG)

@@ -9,6 +9,7 @@ import pytest
 from hora.cli import self_test
 from hora.cli.main import main
 from hora.cli.self_test.report import GPU_WORK, LATE_RANK, TORCH_NCCL, WORK, Report
+from hora.probes.gpus import Gpu, GpuInfo
 
 pytest.importorskip("torch")
 
@@ -243,9 +244,32 @@ def test_unknown_options_are_passed_to_horarun():
     ],
 )
 def test_default_size_is_added_only_if_needed(flags, added):
-    sized = self_test._with_default_size(flags)
-    assert sized[: len(flags)] == flags
+    sized, shares_gpu = self_test._with_default_size(flags)
+    assert sized[: len(flags)] == flags and not shares_gpu
     assert (len(sized) == len(flags) + 1) is added
+
+
+@pytest.mark.parametrize(
+    ("gpus", "mode", "flags", "expected"),
+    [
+        (1, "Default", [], ("--num-proc=2", True)),
+        (1, "Exclusive_Process", [], ("--num-proc=1", False)),
+        (1, "Default", ["--gpus-per-rank=1"], ("--num-proc=1", False)),
+        (1, "Default", ["--num-proc=2"], ("--num-proc=2", False)),
+        (2, "Default", [], ("--num-proc=2", False)),
+        (0, "Default", [], ("--num-proc=1", False)),
+    ],
+)
+def test_two_ranks_share_the_only_gpu_by_default(
+    gpus, mode, flags, expected, monkeypatch, tmp_path
+):
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho {mode}\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    info = GpuInfo("", (Gpu("T4", "GPU-a", "7.5", 1 << 30),) * gpus, "", 0, "")
+    monkeypatch.setattr(self_test, "probe_gpus", lambda: info)
+    sized, shares_gpu = self_test._with_default_size(flags, on_gpu=True)
+    assert (sized[-1], shares_gpu) == expected
 
 
 def test_invalid_message_is_rejected():
