@@ -136,6 +136,7 @@ def test_state_of_a_lost_host_is_restored_from_its_replica(hvd, start, lost, mon
 
 
 @pytest.mark.filterwarnings("error::hora.errors.DivergenceWarning")
+@pytest.mark.cpu_only("a commit compares only CPU parameters")
 def test_commit_warns_about_a_rank_that_differs_by_one_bit(hvd, monkeypatch):
     reinit(hvd)
     monkeypatch.setattr("hora.membership.detect.is_elastic", lambda: True)
@@ -151,6 +152,7 @@ def test_commit_warns_about_a_rank_that_differs_by_one_bit(hvd, monkeypatch):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.cpu_only("a commit compares only CPU parameters")
 def test_commit_names_a_learning_rate_that_differs(hvd, monkeypatch):
     reinit(hvd)
     monkeypatch.setattr("hora.membership.detect.is_elastic", lambda: True)
