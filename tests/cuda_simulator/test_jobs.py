@@ -145,6 +145,34 @@ dist.destroy_process_group()
     assert result.returncode == 0, result.stderr
 
 
+def test_rank_draws_its_own_numbers_on_a_gpu_that_is_not_the_current_one():
+    script = """
+import torch, hora.torch as hvd
+from hora.torch.elastic.state.random_state import get_random_state, set_random_state
+
+def draw(*shape):
+    return torch.rand(shape, device=hvd.device()).cpu()
+
+class Noise:
+    def __getitem__(self, index):
+        return draw(3)
+
+hvd.init()
+hvd.set_seed(0)
+torch.ones(1).to(hvd.device())
+assert torch.cuda.current_device() == 0
+inside = hvd.data_parallel(lambda x: draw(*x.shape))(torch.ones(6, 3))
+(loaded,) = hvd.parallel_loader(torch.utils.data.DataLoader(Noise(), 6, sampler=range(6)))
+assert len(inside.unique()) == len(loaded.unique()) == 18
+committed, outside = get_random_state(), draw(3).tolist()
+assert hvd.allgather_object(outside) == [outside] * 3
+set_random_state(committed)
+assert draw(3).tolist() == outside
+"""
+    result = run(script, "horarun", "-np", "3", CUDA_SIMULATOR_DEVICES="3")
+    assert result.returncode == 0, result.stderr
+
+
 def test_nccl_starts_on_a_stack_of_8_mib_if_the_default_is_smaller():
     script = """
 import torch, cuda_simulator, hora.torch as hvd

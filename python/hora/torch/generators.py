@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
+from hora.torch.operations.devices import receiving_gpu
+
 States = dict[str, Any]  # by the name of the generator
 
 
@@ -96,11 +98,20 @@ GLOBAL_GENERATORS = {
 }
 
 
-def current_gpu_generator() -> dict[str, Generator]:
-    """Returns the generator of the current GPU by name, if the process uses a GPU."""
+def gpu_generator() -> torch.Generator | None:
+    """Returns the generator of this rank's GPU, or None if the process uses no GPU.
+
+    That GPU is not PyTorch's current one if the script only calls ``to(hvd.device())``.
+    """
     if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        return {}
-    return {"cuda": _of_torch(torch.cuda.default_generators[torch.cuda.current_device()])}
+        return None
+    return torch.cuda.default_generators[receiving_gpu().index]
+
+
+def current_gpu_generator() -> dict[str, Generator]:
+    """Returns the accessors of ``gpu_generator`` by name, if the process uses a GPU."""
+    generator = gpu_generator()
+    return {} if generator is None else {"cuda": _of_torch(generator)}
 
 
 def get_states(generators: Mapping[str, Generator]) -> States:

@@ -22,7 +22,7 @@ import torch
 
 from hora.torch.divided.leaves import Leaf
 from hora.torch.divided.options import Dims, dim_of
-from hora.torch.generators import Generator, generator_of, seed_generator
+from hora.torch.generators import Generator, generator_of, gpu_generator, seed_generator
 
 _SEED_LIMIT = 1 << 32
 _TWISTER_WORDS = 625  # the key, and the position in it
@@ -56,11 +56,10 @@ class OwnGenerators:
         offset = rank * _RANK_STEP
         on_host = _Python(offset), _NumPy(offset), _Torch(torch.default_generator, offset)
         self._generators: list[tuple[int, _Replacement]] = list(enumerate(on_host))  # with its bit
-        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        if (gpu := gpu_generator()) is not None:
             # A new seed makes the next cuDNN RNN with dropout wait for the GPU and rebuild its
             # state. graphsafe_set_state would avoid that, but the RNN would then keep one state
             # inside and outside the calls, and in their recomputations.
-            gpu = torch.cuda.default_generators[torch.cuda.current_device()]
             self._generators.append((_GPU_BIT, _Torch(gpu, offset)))
         for bit, each in enumerate(given, _GPU_BIT + 1):
             kind = _Torch if isinstance(each, torch.Generator) else _Given

@@ -11,7 +11,7 @@ from typing import Any
 import numpy
 import torch
 
-from hora.torch.generators import derive_seed, generator_of, seed_generator
+from hora.torch.generators import derive_seed, generator_of, gpu_generator, seed_generator
 
 _SEED_MASK = (1 << 32) - 1  # NumPy accepts no larger seed, and PyTorch's CPU generator ignores more
 _POSITION_STEP = 0x9E3779B1  # odd, so that the seeds of all samples of a batch differ
@@ -36,8 +36,8 @@ class BatchSeeds:
             "numpy": numpy.random.seed,
         }
         of_torch = {"torch": torch.default_generator}
-        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            of_torch["cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
+        if (gpu := gpu_generator()) is not None:
+            of_torch["cuda"] = gpu
         for name, generator in of_torch.items():
             functions[name] = generator.manual_seed
             self._accessors.append((generator.get_state, generator.set_state))

@@ -59,7 +59,7 @@ def make_loader(samples):
     """Returns the loader, and what the state needs for it."""
     # Another start method, the default from Python 3.14, would run this script in the worker.
     workers = {"num_workers": 1, "multiprocessing_context": "fork"}
-    if LOADER == "plain":
+    if LOADER in ("plain", "torch seed"):
         return DataLoader(samples, 6, shuffle=True), {}
     if LOADER == "parallel plain":
         return hvd.parallel_loader(DataLoader(samples, 6, shuffle=True, **workers)), {}
@@ -78,14 +78,21 @@ def make_loader(samples):
 
 
 def build():
-    hvd.set_seed(0)
+    if LOADER == "torch seed":  # the other generators differ between the ranks
+        torch.manual_seed(0)
+        random.seed(me)
+        numpy.random.seed(random.getrandbits(32))
+    else:
+        hvd.set_seed(0)
     samples = Augmented(torch.randn(20, 4).double(), torch.randn(20, 1).double())
     model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1)).double()
     return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), *make_loader(samples)
 
 
 def train_step(model, optimizer, inputs, targets):
-    noise = torch.randn_like(inputs) * random.random() + numpy.random.rand()
+    noise = torch.randn_like(inputs)
+    if LOADER != "torch seed":
+        noise = noise * random.random() + numpy.random.rand()
     optimizer.zero_grad()
     nn.functional.mse_loss(model(inputs + noise), targets).backward()
     optimizer.step()

@@ -63,7 +63,7 @@ def test_shards_give_same_result_for_any_group_size(tmp_path):
     assert found == ["[4, 3, 2] 4 differing: []"] * 4
 
 
-@pytest.mark.parametrize("loader", ["plain", "workers", "stateful", "stream"])
+@pytest.mark.parametrize("loader", ["plain", "torch seed", "workers", "stateful", "stream"])
 def test_divided_job_that_shrinks_and_grows_equals_one_process(tmp_path, loader):
     """Rank 0 dies inside a divided call. Its replacement joins some steps later."""
     options = "-np", "3", "--min-np", "1", "--spares", "0"

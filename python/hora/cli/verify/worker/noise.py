@@ -27,6 +27,7 @@ from hora.cli.verify.worker.random_operators import Arguments, Rule, rule_for
 from hora.cli.verify.worker.replay import Source
 from hora.cli.verify.worker.seeds import identity
 from hora.cli.verify.worker.session import Session, patch
+from hora.torch.generators import gpu_generator
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples are evenly distributed modulo 1
 _MAX_DRAWS = 200_000  # between two batches or steps
@@ -158,8 +159,8 @@ class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]
 def _without_advancing(generator: torch.Generator | None) -> Iterator[None]:
     """Restores a generator, or else the default ones, because a draw's size depends on the part."""
     generators = [generator or torch.default_generator]
-    if generator is None and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        generators.append(torch.cuda.default_generators[torch.cuda.current_device()])
+    if generator is None and (gpu := gpu_generator()) is not None:
+        generators.append(gpu)
     states = [(each, each.get_state()) for each in generators]
     yield
     for each, state in states:

@@ -43,13 +43,15 @@ from hora.torch.elastic.state.positions import (
     PositionEntry,
     StatefulLoaderEntry,
 )
-from hora.torch.elastic.state.random_state import get_random_state, make_seed_undo, set_random_state
+from hora.torch.elastic.state.random_state import (
+    GENERATOR_KEYS,
+    get_random_state,
+    make_seed_undo,
+    set_random_state,
+)
 from hora.torch.elastic.state.recovery_warnings import find_causes
 from hora.torch.elastic.state.value_encoding import ValueEncoding
-from hora.torch.elastic.state.wrapped_loader_entry import (
-    WrappedLoaderEntry,
-    global_generator_entries,
-)
+from hora.torch.elastic.state.wrapped_loader_entry import WrappedLoaderEntry
 from hora.torch.elastic.storage.replication import digest_of
 
 EXTRA = "_extra"  # the extra values of each entry, by name
@@ -141,10 +143,9 @@ class Contents:
         """Returns the entries of generators and data positions, in the same order on all ranks."""
         entries = self.entries()
         found = [entry for entry in entries if isinstance(entry, PerRankEntry)]
-        if self.has_whole_batches:
-            found.append(RandomStateEntry("the global generators", None, {}))
-        else:
-            found += global_generator_entries(entries)
+        # A new rank may become rank 0, whose generators select the batches of a wrapped loader.
+        if self.has_whole_batches or any(isinstance(x, WrappedLoaderEntry) for x in entries):
+            found += (RandomStateEntry(f"the generator of {x}", x, {}) for x in GENERATOR_KEYS)
         return sorted(found, key=lambda entry: entry.name)
 
     def digest_positions(self) -> dict[str, str]:

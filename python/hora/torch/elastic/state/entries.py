@@ -189,15 +189,16 @@ class GeneratorEntry(PerRankEntry):
 
 
 class RandomStateEntry(PerRankEntry):
-    """All global generators, including that of the GPU. It has no object."""
+    """One global generator. The entry's value is that generator's item of ``GENERATOR_KEYS``."""
 
     def capture(self) -> tuple[Any, Extra]:
-        """Returns the generators' states."""
-        return get_random_state(), {}
+        """Returns the generator's state, or None for a GPU that the process does not use."""
+        return get_random_state().get(self.value), {}
 
     def load(self, state: Any, extra: Extra | None) -> None:
-        """Sets the generators' states."""
-        set_random_state(state)
+        """Sets the generator's state."""
+        if state is not None:
+            set_random_state(get_random_state() | {self.value: state})
 
 
 class ScalerEntry(RankLocalEntry):

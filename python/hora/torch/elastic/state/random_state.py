@@ -12,17 +12,22 @@ from typing import Any
 import numpy
 import torch
 
+from hora.torch.generators import gpu_generator
+from hora.torch.operations.devices import receiving_gpu
+
+GENERATOR_KEYS = "torch", "python", "numpy", "cuda"
+
 
 def get_random_state() -> dict[str, Any]:
-    """Returns the states of the global generators, including that of the current GPU."""
+    """Returns the states of the global generators, including that of this rank's GPU."""
     version, words, gauss = random.getstate()
     state = {
         "torch": torch.get_rng_state(),
         "python": [version, array("I", words).tobytes(), gauss],
         "numpy": numpy.random.get_state(legacy=False),
     }
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        state["cuda"] = torch.cuda.get_rng_state()
+    if (gpu := gpu_generator()) is not None:
+        state["cuda"] = gpu.get_state()
     return state
 
 
@@ -33,7 +38,7 @@ def set_random_state(state: dict[str, Any]) -> None:
     torch.set_rng_state(state["torch"])
     numpy.random.set_state(state["numpy"])
     if "cuda" in state and torch.cuda.is_available():
-        torch.cuda.set_rng_state(state["cuda"])
+        torch.cuda.set_rng_state(state["cuda"], receiving_gpu())
 
 
 @contextlib.contextmanager

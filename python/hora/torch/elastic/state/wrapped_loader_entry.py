@@ -1,11 +1,10 @@
-"""Saving and loading of a wrapped loader, and of the generators that determine its order."""
+"""Saving and loading of a wrapped loader."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from hora.torch.elastic.state.entries import Entry, Extra, PerRankEntry
-from hora.torch.generators import GLOBAL_GENERATORS
+from hora.torch.elastic.state.entries import Entry, Extra
 from hora.torch.loader.wrapped_loader import WrappedLoader
 
 
@@ -22,26 +21,3 @@ class WrappedLoaderEntry(Entry):
     def before_interrupt(self) -> None:
         """Keeps the position, because the exception would look like a ``break``."""
         self.load(*self.capture())
-
-
-class _GlobalGeneratorEntry(PerRankEntry):
-    """A global generator, which a new rank copies if it has never differed between the ranks."""
-
-    def capture(self) -> tuple[Any, Extra]:
-        return self.value.get_state(), {}
-
-    def load(self, state: Any, extra: Extra | None) -> None:
-        self.value.set_state(state)
-
-
-def global_generator_entries(entries: list[Entry]) -> list[PerRankEntry]:
-    """Returns entries for the global generators, if a wrapped loader may shuffle with them.
-
-    A new rank may become rank 0, whose generators then select the batches.
-    """
-    if not any(isinstance(entry, WrappedLoaderEntry) for entry in entries):
-        return []
-    return [
-        _GlobalGeneratorEntry(f"the generator of {name}", generator, {})
-        for name, generator in GLOBAL_GENERATORS.items()
-    ]
