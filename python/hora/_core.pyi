@@ -741,7 +741,7 @@ def submit(
     Unnamed operations match in submission order, per kind and process set. Any number may be
     pending.
 
-    ``output`` may be ``input``, and is allocated if it is None. Allgather and alltoall have no
+    ``output`` may be ``input``, and is allocated if it is None. Allgather and alltoall need no
     output (see ``Handle.gathered``), nor do barrier and join. A reducescatter's output has this
     rank's rows; the first (rows % size) ranks get one more than the others.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 import torch
 from support.training import parallel_loading
@@ -38,6 +40,29 @@ def test_fields_are_pinned_and_only_own_rows_reach_the_gpu(hvd, workers):
     assert (on_gpu.is_cuda, on_gpu.shape) == (True, images.shape)
     assert on_gpu.own_rows.untyped_storage().nbytes() == 2 * 1024 * 4
     assert torch.equal(hvd.data_parallel(torch.clone)(on_gpu).cpu(), dataset.tensors[0])
+
+
+@pytest.mark.depends_on_size
+@pytest.mark.depends_on_backend
+@pytest.mark.parametrize("divided", [None, 0])
+@pytest.mark.parametrize("has_texts", [False, True])
+def test_thread_that_takes_a_batch_pins_nothing(hvd, monkeypatch, divided, has_texts):
+    threads, pin = set(), torch.Tensor.pin_memory
+
+    def recording(tensor, *args):
+        threads.add(threading.current_thread())
+        return pin(tensor, *args)
+
+    rows, dtype = 3 * hvd.size() + 1, torch.int64 if has_texts else torch.float32
+    fields = torch.rand(2 * rows, 40_000), torch.arange(2 * rows, dtype=dtype)
+    samples = list(zip(*fields, *[map(str, range(2 * rows))] * has_texts, strict=True))
+    expected = list(DataLoader(samples, rows))
+    loader = DataLoader(samples, rows, pin_memory=True, **parallel_loading.fork_workers(1))
+    monkeypatch.setattr(torch.Tensor, "pin_memory", recording)
+    batches = list(hvd.parallel_loader(loader, divided))
+    assert threading.current_thread() not in threads
+    assert all(field.is_pinned() for batch in batches for field in batch[:2])
+    parallel_loading.assert_same(list(map(parallel_loading.completed, batches)), expected)
 
 
 def test_samples_draw_their_own_numbers_on_the_gpu(hvd):

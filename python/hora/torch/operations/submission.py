@@ -35,6 +35,7 @@ __all__ = [
     "gathered_tensor",
     "run_gathering",
     "run_group_gathering",
+    "run_group_gathering_into",
     "start",
     "start_gathering",
     "start_group",
@@ -127,6 +128,24 @@ def run_group_gathering(
     return list(map(_gather_result, handle.gathered(), tensors))
 
 
+def run_group_gathering_into(
+    name: str, tensors: list[torch.Tensor], outputs: list[torch.Tensor | None], options: Options
+) -> list[GatherResult]:
+    """Like ``run_group_gathering``, but writes each result into its output, if it has one.
+
+    All tensors are row-major and on the CPU. Each one with an output is this rank's rows of that
+    output, which keeps the output alive while the engine writes to it.
+    """
+    handle = _submit_prepared(name, tensors, outputs, options, blocking=True)
+    handle.wait()
+    return [
+        _gather_result(gathered, own)
+        if output is None or gathered.nbytes
+        else GatherResult(output, gathered.first_dims)
+        for gathered, own, output in zip(handle.gathered(), tensors, outputs, strict=True)
+    ]
+
+
 def as_group(tensors: Sequence[torch.Tensor], what: str) -> list[torch.Tensor]:
     """Returns ``tensors`` as a list. Raises ``UsageError`` if it is empty or not a sequence."""
     if isinstance(tensors, torch.Tensor):
@@ -206,7 +225,7 @@ def _start_in_place_slow(
 def _try_submit(
     name: str | None,
     sources: list[torch.Tensor],
-    targets: list[torch.Tensor] | None,
+    targets: Sequence[torch.Tensor | None] | None,
     options: Options,
     blocking: bool,
 ) -> Handle[Any] | None:
@@ -218,7 +237,7 @@ def _try_submit(
 def _submit_prepared(
     name: str | None,
     sources: list[torch.Tensor],
-    targets: list[torch.Tensor] | None,
+    targets: Sequence[torch.Tensor | None] | None,
     options: Options,
     blocking: bool,
 ) -> Handle[Any]:

@@ -168,7 +168,7 @@ def join_columns(part: LoadedPart, headers: Headers, divided: Names) -> Any:
     texts = [each for each in columns if is_text_column(each[1])]
     tensors = [each for each in columns if isinstance(each[1], torch.Tensor)]
     rows = [column if has_keys else column[:0] for _, column in tensors]
-    joined, packed = _gather(rows, part.packed, headers if texts else None)
+    joined, packed = _gather(rows, part.packed, headers if texts else None, part.pinned)
     whole: list[Any] = [(path, each) for (path, _), each in zip(tensors, joined, strict=True)]
     by_column = zip(*map(unpack, packed.values()), strict=True)
     for (path, own), parts in zip(texts, by_column, strict=True):
@@ -177,7 +177,10 @@ def join_columns(part: LoadedPart, headers: Headers, divided: Names) -> Any:
 
 
 def _gather(
-    tensors: Sequence[torch.Tensor], packed: Packed | None, headers: Headers | None
+    tensors: Sequence[torch.Tensor],
+    packed: Packed | None,
+    headers: Headers | None,
+    outputs: Sequence[torch.Tensor] = (),
 ) -> tuple[Sequence[torch.Tensor], dict[int, Packed]]:
     """Gathers tensors and, with ``headers``, the objects of the ranks that have one."""
     if runtime.size() == 1:
@@ -188,7 +191,7 @@ def _gather(
         sent.append(_no_bytes(torch.device("cpu")) if on_host is None else on_host)
         if headers.packs_gpu_tensors.any():
             sent.append(_no_bytes(receiving_gpu()) if on_gpu is None else on_gpu)
-    gathered = gather_rows(_DATA, sent, [], 0) if sent else []
+    gathered = gather_rows(_DATA, sent, [], 0, outputs=outputs) if sent else []
     parts = (each.whole.split_with_sizes(each.counts) for each in gathered[len(tensors) :])
     objects = {x: Packed(*y) for x, y in enumerate(zip(*parts, strict=True)) if y[0].numel()}
     return [each.whole for each in gathered[: len(tensors)]], objects

@@ -8,7 +8,6 @@ from typing import Any, cast
 
 import torch
 from torch.utils.data import DataLoader
-from torch.utils.data._utils.pin_memory import pin_memory
 
 from hora import runtime
 from hora.data.dataset_digest import dataset_length
@@ -56,13 +55,11 @@ class BatchIterator:
         part, headers = self._agree(self._next_part())
         if _can_concatenate(part, headers):
             batch = exchange.join_columns(part, headers, self._divided)
-            batch = self._with_divided_fields(batch, part.task, is_whole=False)
-        else:
-            if State.COLLATED in headers.state:  # only the whole batch shows how to collate
-                part, headers = self._agree(_uncollated(part))
-            batch = self._collate(exchange.join_samples(part, headers), int(headers.seed[0]))
-            batch = self._with_divided_fields(batch, part.task, is_whole=True)
-        return pin_memory(batch) if part.is_pinned else batch  # type: ignore[no-untyped-call]
+            return self._with_divided_fields(batch, part.task, is_whole=False)
+        if State.COLLATED in headers.state:  # only the whole batch shows how to collate
+            part, headers = self._agree(_uncollated(part))
+        batch = self._collate(exchange.join_samples(part, headers), int(headers.seed[0]))
+        return self._with_divided_fields(batch, part.task, is_whole=True)
 
     def _next_part(self) -> LoadedPart | Exception | None:
         """Returns this rank's part, the error of its loader, or None at the end."""

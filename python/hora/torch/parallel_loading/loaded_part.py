@@ -48,7 +48,7 @@ class LoadedPart:
         samples: The samples, if this process has packed them.
         failure: The exception. A worker sends its description and its traceback instead.
         loads_singly: That attribute of the ``PartSource``, which a worker may have changed.
-        is_pinned: Whether the loader pins its batches.
+        pinned: If the loader pins, the memory for all rows of each exchanged column on the CPU.
     """
 
     task: Task
@@ -61,7 +61,7 @@ class LoadedPart:
     samples: list[Any] | None = None
     failure: Any = None
     loads_singly: bool = False
-    is_pinned: bool = False
+    pinned: Sequence[torch.Tensor] = ()
 
     def set_samples(self, samples: list[Any]) -> None:
         """Makes this a part whose samples the ranks exchange."""
@@ -104,12 +104,25 @@ class LoadedPart:
         self.set_samples([replace(self.collated, [(x, y[i]) for x, y in columns]) for i in rows])
 
     def pin_memory(self) -> LoadedPart:
-        """Pins the divided columns. ``DataLoader`` calls this method, in its own thread if any."""
-        self.is_pinned = True
-        if self.collated is not None:
-            columns = columns_of(self.collated)
-            kept = (columns[index] for index in self.divided_columns)
-            self.collated = replace(self.collated, [(x, y.pin_memory()) for x, y in kept])
+        """Pins this rank's rows. ``DataLoader`` calls this method, in its own thread if any.
+
+        The rows of an exchanged column go into memory for the whole column, in which the other
+        rows then arrive. The thread that takes the batch thus has nothing to pin.
+        """
+        if self.collated is None:
+            return self
+        task, columns, wholes = self.task, [], []
+        for index, (path, column) in enumerate(columns_of(self.collated)):
+            if not (isinstance(column, torch.Tensor) and column.is_cpu):
+                continue
+            if index in self.divided_columns or task.ranks == 1:
+                columns.append((path, column.pin_memory()))
+            else:
+                shape = task.total, *column.shape[1:]
+                whole = torch.empty(shape, dtype=column.dtype, device="cpu", pin_memory=True)
+                columns.append((path, whole.narrow(0, task.first, len(column)).copy_(column)))
+                wholes.append(whole)
+        self.collated, self.pinned = replace(self.collated, columns), wholes
         return self
 
 

@@ -13,7 +13,12 @@ from hora.errors import UsageError
 from hora.process_sets import rank_in_set
 from hora.torch.operations.devices import receiving_gpu
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.submission import GatherResult, run_group_gathering, start_gathering
+from hora.torch.operations.submission import (
+    GatherResult,
+    run_group_gathering,
+    run_group_gathering_into,
+    start_gathering,
+)
 from hora.torch.operations.validation import ALLGATHER, Options
 from hora.torch.parts import held_tensors
 from hora.torch.parts.held_tensors import Serialized, as_bytes
@@ -129,6 +134,8 @@ def gather_rows(
     lists: Sequence[GatheredObjects],
     digest: int,
     needs_grad: Sequence[bool] = (),
+    *,
+    outputs: Sequence[torch.Tensor] = (),
 ) -> list[GatheredRows]:
     """Gathers all fields at once, without a wait for a GPU. Collective.
 
@@ -138,6 +145,8 @@ def gather_rows(
         lists: The sequences of objects, which receive those of the other ranks.
         digest: A number of 32 bits, on which the ranks must agree.
         needs_grad: Empty, or whether each of the ``tensors`` needs a gradient on this rank.
+        outputs: Empty, or the memory for the results of the first tensors on the CPU. Each of those
+            tensors is a slice of its output.
 
     Raises:
         MismatchError: The ranks' digests, dtypes or shapes of rows differ.
@@ -155,7 +164,12 @@ def gather_rows(
     sent += [torch.empty(each, dtype=dtype, device="cpu") for each in shapes]
     options = Options(ALLGATHER, process_set=batch.process_set)
     with batch.ending_on_mismatch(on_gpu):
-        from_host = run_group_gathering(batch.operation, sent, options)
+        if outputs:
+            targets = [x if x.dtype is dtype else _rows_of_bytes(x) for x in outputs]
+            missing = [None] * (len(sent) - len(targets))
+            from_host = run_group_gathering_into(batch.operation, sent, targets + missing, options)
+        else:
+            from_host = run_group_gathering(batch.operation, sent, options)
     host_lists = from_host[len(host_rows) :]
     needs_gpu = [x._receive(y) for x, y in zip(lists, host_lists, strict=False)]
     if on_gpu is None and any(needs_gpu):  # only other ranks have such tensors
