@@ -196,7 +196,7 @@ def test_leaves_that_cannot_be_matched_and_the_remedies(hvd, remedy):
 
     single = copy.deepcopy(Registry.experts)
     inputs = torch.tensor([[0.0, 1]] * 9 + [[1, 2]], requires_grad=True)
-    call = hvd.data_parallel(lambda x: routed(Registry.experts, x))
+    call = hvd.data_parallel(lambda x: routed(vars(Registry)["experts"], x))
     with pytest.raises(hvd.MismatchError, match=r"shape \[2.*cannot find.*as an argument"):
         call(inputs).sum().backward()
     Registry.experts.zero_grad()
@@ -218,7 +218,7 @@ def test_equal_parameters_that_the_search_misses_are_not_taken_for_one(hvd):
 
     inputs = torch.tensor([[float(rank), 1] for rank in range(hvd.size())])
     with pytest.raises(hvd.MismatchError, match=r"cannot find.*as an argument"):
-        hvd.data_parallel(lambda x: routed(Registry.experts, x))(inputs).sum().backward()
+        hvd.data_parallel(lambda x: routed(vars(Registry)["experts"], x))(inputs).sum().backward()
 
 
 def test_parameters_that_the_search_misses_and_all_ranks_reach(hvd):

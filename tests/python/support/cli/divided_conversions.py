@@ -520,7 +520,7 @@ DATASET_MISTAKES = {
         """\
         class GlobalOfNumPy(Generated):
             def __getitem__(self, key):
-                return rng.random(8, "float32"), key % 3
+                return globals()["rng"].random(8, "float32"), key % 3
         rng, batches, call = numpy.random.default_rng(0), loaded(GlobalOfNumPy(None)), divide(model)
         """,
         "depends on a generator that hora has not found",
@@ -529,7 +529,7 @@ DATASET_MISTAKES = {
         """\
         class GlobalOfPyTorch(Generated):
             def __getitem__(self, key):
-                return torch.rand(8, generator=generator), key % 3
+                return torch.rand(8, generator=globals()["generator"]), key % 3
         generator, batches, call = torch.Generator(), loaded(GlobalOfPyTorch(None)), divide(model)
         """,
         "depends on a generator that hora has not found",
@@ -544,9 +544,10 @@ MISTAKES["vocabulary that grows"] = (
     """,
     "a sample must also not depend on the samples that were loaded before it",
 )
-CORRECT["global generator that is also an attribute"] = """\
-    rng, data = numpy.random.default_rng(0), Generated(lambda *_: rng.random(8, "float32"))
-    data.generator = rng
+CORRECT["global generators that the code names or an attribute holds"] = """\
+    named, hidden = numpy.random.default_rng(0), numpy.random.default_rng(1)
+    data = Generated(lambda *_: named.random(8, "float32") + globals()["hidden"].random())
+    data.generator = hidden
     batches, call = loaded(data), divide(model)
     """
 

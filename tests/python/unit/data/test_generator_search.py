@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import numpy
 import pytest
 import torch
-from hora.torch.generator_search import find_generators
-from torch.utils.data import ConcatDataset, Subset
+from hora.torch.generator_search import find_dataset_generators, find_generators
+from torch.utils.data import ConcatDataset, Dataset, Subset
 
 
 @dataclasses.dataclass(slots=True)
@@ -68,4 +68,67 @@ def test_search_runs_no_code_of_the_dataset():
             pytest.fail("the search has loaded a sample")
 
     dead = weakref.proxy(Lazy())
-    assert find_generators([Lazy(), LazyList(), dead, random, random.SystemRandom()]) == []
+    dataset = [Lazy(), LazyList(), dead, random, random.SystemRandom()]
+    assert find_generators(dataset) == find_dataset_generators(dataset) == []
+
+
+REFERENCES = {
+    "global variable": "def draw(self): return generator.random()",
+    "global object": "box = SimpleNamespace(inner=[generator])\ndef draw(self): return box",
+    "bound method": "normal = generator.normal\ndef draw(self): return normal()",
+    "function": "def inner(): return generator\ndef draw(self): return inner()",
+    "lambda in an attribute": "draw = None\nattribute = [lambda: generator]",
+    "property": "draw = property(lambda self: generator)",
+    "static method": "draw = staticmethod(lambda: generator)",
+    "class attribute": "draw = {'noise': generator}",
+    "named class": "class Noise: own = generator\ndef draw(self): return Noise()",
+    "base class of a transform": (
+        "class Base:\n def __call__(self): return generator\n"
+        "class Flip(Base): pass\n"
+        "draw, attribute = None, Flip()"
+    ),
+    "class of a library": (
+        "class Flip: __module__, own = 'torch', generator\ndraw, attribute = None, Flip()"
+    ),
+    "module of a library": (
+        "library = type(numpy)('library')\nlibrary.shared = generator\n"
+        "def draw(self): return library.shared"
+    ),
+}
+
+
+def dataset_of(code, generator, file="script.py", **attributes):
+    """Returns a dataset with a method ``draw``, whose global variables are those of ``code``."""
+    variables = {"generator": generator, "attribute": None, "__name__": __name__}
+    exec(compile(code, file, "exec"), variables := globals() | variables)
+    dataset = type("Samples", (Dataset,), {"draw": variables["draw"], **attributes})()
+    dataset.attribute = variables["attribute"]
+    return dataset
+
+
+@pytest.mark.parametrize("reference", REFERENCES)
+def test_generator_that_the_code_reaches_follows_those_in_attributes(reference):
+    generator, held = numpy.random.default_rng(), random.Random()
+    dataset = dataset_of(REFERENCES[reference], generator)
+    dataset.held = held
+    assert find_dataset_generators(Subset(dataset, [0])) == [held, generator]
+    assert find_generators(dataset) == [held]
+
+
+def test_code_of_an_installed_dataset_is_read():
+    generator = random.Random()
+    file = "/usr/lib/python3/site-packages/samples.py"
+    dataset = dataset_of(REFERENCES["function"], generator, file, __module__="torch")
+    assert find_dataset_generators(dataset) == [generator]
+
+
+def test_global_generators_and_those_of_the_constructor_are_omitted():
+    code = """
+from numpy.random import rand
+from random import choice
+def draw(self): return rand(), choice(), torch.default_generator, numpy.random.rand, random.random
+"""
+    assert find_dataset_generators(dataset_of(code, None)) == []
+    dataset = dataset_of(REFERENCES["global variable"], random.Random())
+    type(dataset).__init__, type(dataset).draw = type(dataset).draw, None
+    assert find_dataset_generators(dataset) == []

@@ -13,7 +13,7 @@ import torch
 from hora.cli.verify.records import Dependence
 from hora.cli.verify.worker.seeds import identity
 from hora.cli.verify.worker.session import Session
-from hora.torch.generator_search import find_generators
+from hora.torch.generator_search import find_dataset_generators
 from hora.torch.generators import generator_of, preserving_states, seed_generator
 from hora.torch.parts.containers import flatten
 
@@ -27,7 +27,7 @@ def find_dependence(
 
     The caller suspends the session, and restores the global generators.
     """
-    found = find_generators(dataset)
+    found = find_dataset_generators(dataset)
     accessors = {str(i): x for i, x in enumerate(map(generator_of, found)) if x is not None}
     with preserving_states(accessors):
         loads = _Loads(session, dataset, found)

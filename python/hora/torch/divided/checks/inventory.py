@@ -15,6 +15,7 @@ from torch.nn.modules.lazy import LazyModuleMixin
 from hora.core.ops import reset_count
 from hora.torch.divided.checks.schedule import MAX_INTERVAL
 from hora.torch.divided.optimizers import STATISTICS, Packs, statistics_of, wrapped_models
+from hora.torch.reference_search import is_script_class
 
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
@@ -121,7 +122,9 @@ class Inventory:
                     statistics += [slot] if name != "num_batches_tracked" else []
                 elif name not in module._non_persistent_buffers_set:
                     buffers.append(Slot(layer, model, prefix + name, name, "buffer"))
-        attributes = (x for x in vars(module).items() if x[0] not in _BASE_ATTRIBUTES)
+        classes = filter(is_script_class, type(module).__mro__)
+        scopes = (vars(each).items() for each in (module, *classes))
+        attributes = (x for scope in scopes for x in scope if x[0] not in _BASE_ATTRIBUTES)
         self._attributes += ((layer, name) for name, value in attributes if _items_of(value))
         if is_uninitialized(module):
             self.lazy_layers.append(layer)
