@@ -2,7 +2,7 @@
 
 The digest never calls ``__getitem__`` of a script's dataset, which may be slow or draw random
 numbers. It reads a bounded number of stored values from the kinds of dataset that it knows, and
-omits what it cannot read, because the comparison only serves a warning.
+omits what it cannot read, because the comparison only serves a check.
 """
 
 from __future__ import annotations

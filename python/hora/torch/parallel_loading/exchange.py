@@ -56,6 +56,7 @@ class Headers(NamedTuple):
     are_equal: bool  # as for almost all batches, which then need no further comparison
     state: NDArray[numpy.int64]
     dataset_length: NDArray[numpy.int64]
+    dataset_digest: NDArray[numpy.int64]
     total: NDArray[numpy.int64]
     digest: NDArray[numpy.int64]
     seed: NDArray[numpy.int64]
@@ -63,15 +64,18 @@ class Headers(NamedTuple):
     packs_gpu_tensors: NDArray[numpy.int64]
 
 
-def gather_headers(part: LoadedPart | Exception | None, dataset_length: int) -> Headers:
+def gather_headers(
+    part: LoadedPart | Exception | None, dataset_length: int, dataset_digest: int
+) -> Headers:
     """Takes this rank's part, the error of its loader, or None at the end. Collective."""
-    own = [State.END if part is None else State.FAILED_LOADER, dataset_length, 0, 0, 0, 0, 0]
+    own = [State.END if part is None else State.FAILED_LOADER, dataset_length, *[0] * 6]
     if isinstance(part, LoadedPart):
         on_gpu = any(x is not None and x.on_gpu is not None for x in (part.packed, part.packed_row))
         task = part.task
         own = [
             _state(part),
             dataset_length,
+            dataset_digest,
             task.total,
             task.digest,
             task.seed,

@@ -15,6 +15,7 @@ from hora.errors import UsageError
 from hora.torch.loader.arguments import is_sharding
 from hora.torch.loader.generators import samplers_of
 from hora.torch.loader.wrapped_loader import WrappedLoader
+from hora.torch.parallel_loading.dataset_check import DatasetCheck
 from hora.torch.parallel_loading.fields import Names, checked_names
 from hora.torch.parallel_loading.iterator import BatchIterator, check_thread
 from hora.torch.parallel_loading.source import PartSource, StatefulPartSource, keep_part
@@ -49,9 +50,9 @@ def parallel_loader(
     ``loader`` itself still yields whole batches on one rank.
 
     Each sample has its own seed, for the global generators of PyTorch, NumPy and ``random``, and
-    for the generators in the dataset's attributes. The batches thus differ between epochs, and do
-    not depend on the numbers of ranks and workers. Random augmentation gets other numbers than in
-    ``loader``. A sample must not depend on other samples.
+    for the generators in the dataset's attributes, classes and global variables. The batches thus
+    differ between epochs, and do not depend on the numbers of ranks and workers. Random
+    augmentation gets other numbers than in ``loader``. A sample must not depend on other samples.
 
     Args:
         loader: A ``DataLoader`` or ``StatefulDataLoader`` with batches of indices, which must be
@@ -65,7 +66,7 @@ def parallel_loader(
     Raises:
         UsageError: The loader has an ``IterableDataset``, ``batch_size=None``, a sampler that
             already shards, or its own ``__iter__``, or ``divided`` is invalid.
-        MismatchError: In an iteration, the ranks have different indices.
+        MismatchError: In an iteration, the ranks have different indices or datasets.
     """
     if isinstance(loader, ParallelLoader):
         loader = loader._original
@@ -94,7 +95,7 @@ class ParallelLoader(DataLoader[T_co]):
         return getattr(self._original, name)  # a method of a subclass
 
     def __getstate__(self) -> dict[str, Any]:
-        own = "_part_loader", "_tasks", "_source", "_thread"
+        own = "_part_loader", "_tasks", "_source", "_thread", "_dataset_check"
         return {name: each for name, each in vars(self).items() if name not in own}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -108,7 +109,9 @@ class ParallelLoader(DataLoader[T_co]):
         runtime.rank()  # raises before init()
         check_thread(self._thread)
         self._prepare_pass()
-        return BatchIterator(self._part_loader, self.collate_fn, self._divided, self._thread)
+        return BatchIterator(
+            self._part_loader, self.collate_fn, self._divided, self._thread, self._dataset_check
+        )
 
     def _with_original(self, loader: DataLoader[T_co]) -> ParallelLoader[T_co]:
         """Returns a loader like this one for a variant of the original, as a trainer creates."""
@@ -125,6 +128,7 @@ class ParallelLoader(DataLoader[T_co]):
         self._tasks = sampler_type(self)
         self._thread = threading.get_ident()
         self._part_loader: Any = copy.copy(self._original)
+        self._dataset_check = DatasetCheck(self._part_loader)
         settings = vars(self._part_loader)
         settings.update(
             dataset=self._source,
@@ -145,6 +149,7 @@ class ParallelLoader(DataLoader[T_co]):
         parts.multiprocessing_context = self.multiprocessing_context if self.num_workers else None
         self._source.collates = self.collate_fn is default_collate
         self._source.worker_init_fn = self.worker_init_fn
+        self._source.rank = runtime.rank() if self.num_workers else 0
         has_workers = self.persistent_workers and parts._iterator is not None
         self._tasks.prepare_pass(self.generator, has_workers=has_workers)
 

@@ -14,30 +14,45 @@ from hora.data.dataset_digest import dataset_length
 from hora.errors import UsageError
 from hora.torch.generator_search import find_generators
 from hora.torch.parallel_loading import exchange
+from hora.torch.parallel_loading.dataset_check import DatasetCheck
 from hora.torch.parallel_loading.exchange import Headers, State
 from hora.torch.parallel_loading.fields import Names, columns_of, field_names, name_of
 from hora.torch.parallel_loading.loaded_part import LoadedPart, Task
-from hora.torch.parallel_loading.seeds import BatchSeeds
+from hora.torch.parallel_loading.seeds import BatchSeeds, SeedGroups
 from hora.torch.parallel_loading.source import PartSource
 from hora.torch.parts.containers import replace
 from hora.torch.parts.divided_field import DividedField
+from hora.torch.parts.error_transfer import add_note
 from hora.torch.parts.part import divide
 from hora.torch_patches.dynamo import never_compile
 
 _COLLATION = -1  # the position for which collate_fn is seeded
+_GETITEMS_NOTE = (
+    "hora: the dataset's __getitems__ draws random numbers, so parallel_loader has called it for "
+    "each sample alone. If it draws one size or other value for the whole batch, move that draw "
+    "into collate_fn, or use the original loader"
+)
 
 
 class BatchIterator:
     """Yields whole batches. ``next`` is collective, and only ``thread`` may call it."""
 
     def __init__(
-        self, parts: DataLoader[Any], collate_fn: Callable[..., Any], divided: Names, thread: int
+        self,
+        parts: DataLoader[Any],
+        collate_fn: Callable[..., Any],
+        divided: Names,
+        thread: int,
+        dataset_check: DatasetCheck,
     ) -> None:
         """``parts`` is the loader of a ``PartSource``, and ``collate_fn`` is the script's."""
         self._source = cast(PartSource, parts.dataset)
         self._dataset_length = dataset_length(self._source.dataset) or 0
+        self._dataset_check = dataset_check
+        self._dataset_digest = dataset_check.digest()  # 0 once the ranks have compared it
         self._collate_fn = collate_fn
-        self._collate_generators = [] if self._source.collates else find_generators(collate_fn)
+        generators = [] if self._source.collates else find_generators(collate_fn)
+        self._collate_groups = SeedGroups(generators)
         self._divided = divided
         self._thread = thread
         self._kept: LoadedPart | None = None  # while the loader of another rank has timed out
@@ -53,6 +68,9 @@ class BatchIterator:
     def __next__(self) -> Any:
         check_thread(self._thread)
         part, headers = self._agree(self._next_part())
+        if self._dataset_digest or not headers.are_equal:
+            self._dataset_check.compare(headers.dataset_digest.tolist())
+            self._dataset_digest = 0
         if _can_concatenate(part, headers):
             batch = exchange.join_columns(part, headers, self._divided)
             return self._with_divided_fields(batch, part.task, is_whole=False)
@@ -80,7 +98,7 @@ class BatchIterator:
 
     def _agree(self, part: LoadedPart | Exception | None) -> tuple[LoadedPart, Headers]:
         """Raises on all ranks unless all have their part of the same batch. Collective."""
-        headers = exchange.gather_headers(part, self._dataset_length)
+        headers = exchange.gather_headers(part, self._dataset_length, self._dataset_digest)
         if headers.are_equal and isinstance(part, LoadedPart) and part.failure is None:
             return part, headers
         worst = headers.state.max()
@@ -95,10 +113,17 @@ class BatchIterator:
         return part, headers
 
     def _collate(self, samples: list[Any], batch_seed: int) -> Any:
-        seeds = BatchSeeds(batch_seed, self._collate_generators)
+        seeds = BatchSeeds(batch_seed, self._collate_groups)
         with seeds.preserving_states():
             seeds.seed(_COLLATION)
-            return self._collate_fn(samples)
+            try:
+                batch = self._collate_fn(samples)
+            except Exception as error:
+                if self._source.splits_getitems:
+                    add_note(error, _GETITEMS_NOTE)
+                raise
+            self._collate_groups.split()  # every rank collates every batch, so it needs no trial
+        return batch
 
     def _with_divided_fields(self, batch: Any, task: Task, *, is_whole: bool) -> Any:
         """Wraps the tensors that ``divided`` names. With ``is_whole``, they have all rows."""

@@ -13,6 +13,7 @@ from hora.errors import UsageError
 from hora.torch.parts import held_tensors
 
 _LENGTHS = Struct("<qq")  # of the content, and of the tensors' specs
+_MAX_GROUPED_ELEMENTS = 4096  # of a tensor. For a larger one, two more copies cost more
 
 GRADIENT_ERROR = (
     "parallel_loader: a sample has a tensor that requires a gradient, which the exchange between "
@@ -48,7 +49,7 @@ def pack(value: Any) -> Packed:
 
 
 def unpack(packed: Packed) -> Any:
-    """Returns the object, whose tensors share no memory with ``packed``."""
+    """Returns the object, each of whose tensors has its own memory."""
     data: Any = packed.on_host.numpy()
     content_length, specs_length = _LENGTHS.unpack_from(data)
     middle = _LENGTHS.size + content_length
@@ -61,13 +62,14 @@ def unpack(packed: Packed) -> Any:
     by_index = dict(others)
     for elements, indices, shapes in groups:
         parts = elements.split_with_sizes(list(map(math.prod, shapes)))
-        by_index.update(zip(indices, map(torch.Tensor.view, parts, shapes), strict=True))
+        copies = map(torch.clone, map(torch.Tensor.view, parts, shapes))
+        by_index.update(zip(indices, copies, strict=True))
     tensors = [by_index[each] for each in range(len(by_index))]
     return held_tensors.deserialize(content.numpy().tobytes(), tensors)
 
 
 def _grouped(tensors: Sequence[torch.Tensor]) -> tuple[list[Any], list[Any]]:
-    """Concatenates the plain tensors of each dtype, which halves the time per small tensor.
+    """Concatenates the small, plain tensors of each dtype, which shortens the time per tensor.
 
     Returns the elements, indices and shapes of each group, and each other tensor with its index.
     """
@@ -75,7 +77,8 @@ def _grouped(tensors: Sequence[torch.Tensor]) -> tuple[list[Any], list[Any]]:
     others = []
     for index, each in enumerate(tensors):
         is_dense = each.layout is torch.strided and not (each.is_quantized or each.is_nested)
-        if type(each) is torch.Tensor and is_dense and not vars(each):
+        is_plain = type(each) is torch.Tensor and is_dense and not vars(each)
+        if is_plain and each.numel() <= _MAX_GROUPED_ELEMENTS:
             members.setdefault((each.dtype, each.device), []).append(index)
         else:
             others.append((index, each))

@@ -17,15 +17,44 @@ _SEED_MASK = (1 << 32) - 1  # NumPy accepts no larger seed, and PyTorch's CPU ge
 _POSITION_STEP = 0x9E3779B1  # odd, so that the seeds of all samples of a batch differ
 
 
+class SeedGroups:
+    """Groups the generators that share a seed, which at first are those with equal states.
+
+    Two transforms need one seed to crop an image and its mask alike. But two independent ones may
+    also have been created from the same seed, and would then always fire together. Not thread-safe.
+
+    Attributes:
+        generators: The generators.
+        accessors: Those of each generator.
+        firsts: For each generator, the index of the first one in its group.
+    """
+
+    def __init__(self, generators: Sequence[Any]) -> None:
+        self.generators = generators
+        self.accessors = list(filter(None, map(generator_of, generators)))
+        self.firsts = [0] * len(generators)
+        self.split()
+
+    @property
+    def has_shared_seed(self) -> bool:
+        """Whether any group has several generators."""
+        return len(set(self.firsts)) < len(self.firsts)
+
+    def split(self) -> None:
+        """Separates the generators whose states differ now."""
+        if self.has_shared_seed:
+            keys = [(x, y.get_state()) for x, y in zip(self.firsts, self.accessors, strict=True)]
+            self.firsts = list(map(keys.index, keys))
+
+
 class BatchSeeds:
     """Seeds the global generators, and the given ones, for the samples of one batch.
 
     Each generator gets another seed, because those of NumPy and PyTorch would otherwise yield the
-    same numbers. Given generators with equal states get equal seeds, as two transforms need that
-    crop an image and its mask alike. Not thread-safe.
+    same numbers. Only the generators of one group get the same seed. Not thread-safe.
     """
 
-    def __init__(self, batch_seed: int, generators: Sequence[Any]) -> None:
+    def __init__(self, batch_seed: int, groups: SeedGroups) -> None:
         # The native functions take a fraction of the time of those in hora.torch.generators.
         self._accessors: list[tuple[Callable[[], Any], Callable[[Any], object]]] = [
             (random.getstate, random.setstate),
@@ -42,12 +71,9 @@ class BatchSeeds:
             functions[name] = generator.manual_seed
             self._accessors.append((generator.get_state, generator.set_state))
         self._seeds = [(each, derive_seed(batch_seed, name)) for name, each in functions.items()]
-        own = list(filter(None, map(generator_of, generators)))
-        self._accessors += own
-        states = [each.get_state() for each in own]
-        for each, state in zip(generators, states, strict=True):
-            base = derive_seed(batch_seed, states.index(state))
-            self._seeds.append((partial(seed_generator, each), base))
+        self._accessors += groups.accessors
+        for each, first in zip(groups.generators, groups.firsts, strict=True):
+            self._seeds.append((partial(seed_generator, each), derive_seed(batch_seed, first)))
 
     def seed(self, position: int) -> None:
         """Seeds all generators for the sample at ``position`` in the whole batch."""

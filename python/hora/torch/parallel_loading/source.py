@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import numbers
+import random
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
+from itertools import cycle, islice
 from typing import Any
 
 import numpy
 import torch
 from torch.utils.data import Dataset, Subset, TensorDataset, get_worker_info
 
+from hora.data.dataset_digest import dataset_length
 from hora.errors import UsageError
-from hora.torch.generator_search import find_generators
+from hora.torch.generator_search import find_dataset_generators
+from hora.torch.generators import derive_seed
 from hora.torch.parallel_loading.fields import Names
 from hora.torch.parallel_loading.loaded_part import LoadedPart, Task
-from hora.torch.parallel_loading.seeds import BatchSeeds
+from hora.torch.parallel_loading.seeds import BatchSeeds, SeedGroups
 from hora.torch.parts.error_transfer import describe_error
+
+_TRIAL_SAMPLES = 64  # generators share a seed if they stay equal for so many samples
 
 
 class PartSource(Dataset[Any]):
@@ -25,6 +33,7 @@ class PartSource(Dataset[Any]):
         dataset: The script's dataset.
         collates: Whether the loader has the default ``collate_fn``, which is applied to each part.
         worker_init_fn: The script's function.
+        rank: This rank, for the seeds of its workers.
         loads_singly: Whether ``__getitems__`` gets single keys, as after it has drawn a number.
     """
 
@@ -32,15 +41,29 @@ class PartSource(Dataset[Any]):
         self.dataset = dataset
         self.collates = True
         self.worker_init_fn: Callable[[int], None] | None = None
+        self.rank = 0
         self.loads_singly = _only_calls_getitem(dataset)
         self._has_getitems = bool(getattr(dataset, "__getitems__", None))
         self._divided = divided
-        self._generators: list[Any] = []
+        self._groups = SeedGroups([])
         self._searched_pass: int | None = None
 
+    @property
+    def splits_getitems(self) -> bool:
+        """Whether the dataset's own ``__getitems__`` gets single keys."""
+        return self.loads_singly and not _only_calls_getitem(self.dataset)
+
     def start_worker(self, worker: int) -> None:
-        """Shows the script's dataset to ``get_worker_info()``, and calls ``worker_init_fn``."""
-        object.__setattr__(get_worker_info(), "dataset", self.dataset)  # the class is frozen
+        """Gives the worker the script's dataset and its own seed, and calls ``worker_init_fn``."""
+        info = get_worker_info()
+        assert info is not None
+        seed = info.seed + self.rank * info.num_workers  # as if one loader had all ranks' workers
+        object.__setattr__(info, "dataset", self.dataset)  # the class is frozen
+        object.__setattr__(info, "seed", seed)
+        if self.rank:
+            random.seed(seed)
+            numpy.random.seed(derive_seed(seed))
+            torch.manual_seed(seed)
         self._searched_pass = None
         if self.worker_init_fn is not None:
             self.worker_init_fn(worker)
@@ -52,7 +75,7 @@ class PartSource(Dataset[Any]):
             if len(task.keys):
                 samples = self.load(task)
                 if self.collates:
-                    part.collate(samples, self._divided)
+                    self._collate(part, samples)
                 else:
                     part.set_samples(samples)
         except Exception as error:
@@ -69,22 +92,31 @@ class PartSource(Dataset[Any]):
             return [self.dataset[each] for each in task.keys]
         is_first = task.pass_seed != self._searched_pass
         if is_first:  # the script may have changed the dataset
-            self._searched_pass, self._generators = task.pass_seed, find_generators(self.dataset)
+            self._searched_pass = task.pass_seed
+            self._group_generators(find_dataset_generators(self.dataset), task)
         if not self.loads_singly:
             samples, has_drawn = self._load_together(task)
-            self.loads_singly = (is_first and self._find_new_generators()) or has_drawn
+            self.loads_singly = (is_first and self._find_new_generators(task)) or has_drawn
             if len(samples) == 1 or not self.loads_singly:
                 return samples
         indices = range(len(task.keys))
         if not is_first:
             return self._load_singly(task, indices)
         samples = self._load_singly(task, indices[:1])
-        self._find_new_generators()
+        self._find_new_generators(task)
         return samples + self._load_singly(task, indices[1:])
+
+    def _collate(self, part: LoadedPart, samples: list[Any]) -> None:
+        try:
+            part.collate(samples, self._divided)
+        except Exception:
+            if not self.splits_getitems:
+                raise
+            part.set_samples(samples)  # collating the whole batch then raises, and names the cause
 
     def _load_together(self, task: Task) -> tuple[list[Any], bool]:
         """Returns the result of one call of ``__getitems__``, and whether it has drawn a number."""
-        seeds = BatchSeeds(task.seed, self._generators)
+        seeds = BatchSeeds(task.seed, self._groups)
         with seeds.preserving_states():
             seeds.seed(task.first)
             unused = seeds.probe()
@@ -92,20 +124,41 @@ class PartSource(Dataset[Any]):
             return self._load_several(task.keys), seeds.probe() != unused
 
     def _load_singly(self, task: Task, indices: range) -> list[Any]:
-        seeds, samples = BatchSeeds(task.seed, self._generators), []
+        seeds, samples = BatchSeeds(task.seed, self._groups), []
         with seeds.preserving_states():
             for index in indices:
                 seeds.seed(task.first + index)
-                if self._has_getitems:
-                    samples += self._load_several(task.keys[index : index + 1])
-                else:
-                    samples.append(self.dataset[task.keys[index]])
+                samples.append(self._load_one(task.keys[index : index + 1]))
         return samples
 
-    def _find_new_generators(self) -> bool:
+    def _find_new_generators(self, task: Task) -> bool:
         """Returns whether the dataset has created a generator for its first sample."""
-        known, self._generators = len(self._generators), find_generators(self.dataset)
-        return len(self._generators) > known
+        known, found = self._groups.generators, find_dataset_generators(self.dataset)
+        if list(map(id, found)) != list(map(id, known)):
+            self._group_generators(found, task)
+        return len(found) > len(known)
+
+    def _group_generators(self, generators: list[Any], task: Task) -> None:
+        """Loads the same samples with the same seeds everywhere, so that all find equal groups."""
+        self._groups = groups = SeedGroups(generators)
+        if not groups.has_shared_seed:
+            return
+        keys, length = task.keys, dataset_length(self.dataset)
+        if length and isinstance(keys[0], (numbers.Integral, torch.Tensor)):
+            keys = list(range(min(length, _TRIAL_SAMPLES)))
+        seeds = BatchSeeds(0, groups)
+        with seeds.preserving_states():
+            for position, index in enumerate(islice(cycle(range(len(keys))), _TRIAL_SAMPLES)):
+                seeds.seed(position)
+                with suppress(Exception):  # a damaged sample raises in its own batch
+                    self._load_one(keys[index : index + 1])
+                    groups.split()
+                if not groups.has_shared_seed:
+                    break
+
+    def _load_one(self, keys: Any) -> Any:
+        """Takes a slice with one key, which has the type that the sampler has chosen."""
+        return self._load_several(keys)[0] if self._has_getitems else self.dataset[keys[0]]
 
     def _load_several(self, keys: Any) -> list[Any]:
         samples = self.dataset.__getitems__(keys)

@@ -149,6 +149,20 @@ def test_samples_keep_sparse_tensors_and_subclasses(hvd):
     assert_same(list(hvd.parallel_loader(DataLoader(samples, 4, collate_fn=list))), [samples])
 
 
+@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("pixels", [6, 5000])
+def test_each_tensor_of_a_sample_has_its_own_memory(hvd, workers, pixels):
+    samples = [(torch.rand(pixels), torch.rand(2, 4)) for _ in range(4)]
+    (batch,) = hvd.parallel_loader(DataLoader(samples, 4, collate_fn=list, **fork_workers(workers)))
+    assert_same(batch, samples)
+    weight = torch.ones((), requires_grad=True)
+    loss = sum((weight * image).sum() for image, _ in batch)
+    for _, boxes in batch:
+        assert boxes.untyped_storage().nbytes() == boxes.nbytes
+        boxes.mul_(2)
+    loss.backward()
+
+
 def test_type_registered_with_default_collate_is_collated_as_a_whole(hvd, monkeypatch):
     def collate(batch, **_):
         return {"longest": torch.tensor(max(map(len, batch)))}
@@ -207,6 +221,87 @@ def test_generators_with_equal_states_draw_equal_numbers(hvd):
     ((images, masks),) = hvd.parallel_loader(DataLoader(Paired(), 4))
     assert torch.equal(images, masks)
     assert are_distinct([images])
+
+
+class Coin:
+    """Draws a second number only if it fires."""
+
+    def __init__(self, has_strength):
+        self.generator, self.has_strength = numpy.random.default_rng(7), has_strength
+
+    def __call__(self):
+        fires = bool(self.generator.random() < 0.5)
+        if fires and self.has_strength:
+            self.generator.random()
+        return fires
+
+
+class Coins(Dataset):
+    def __init__(self, *damaged):
+        self.coins, self.damaged = [Coin(False), Coin(True), Coin(False), Coin(True)], damaged
+
+    def __len__(self):
+        return 96
+
+    def __getitem__(self, index):
+        first = self.coins[0]()
+        if index in self.damaged:
+            raise OSError
+        return torch.tensor([first, *(each() for each in self.coins[1:])])
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_only_generators_that_stay_equal_share_a_seed(hvd, workers):
+    options = {"batch_size": 5, "sampler": range(1, 96)}
+    hvd.set_seed(0)
+    with as_one_rank() as read:
+        expected = read(DataLoader(Coins(0), **options))
+    hvd.set_seed(0)
+    batches = list(hvd.parallel_loader(DataLoader(Coins(0), **options, **fork_workers(workers))))
+    assert_same(batches, expected)
+    fired = torch.cat(batches)
+    assert torch.equal(fired[:, :2], fired[:, 2:])
+    assert len(fired.unique(dim=0)) == 4
+
+
+def test_only_generators_of_collate_fn_that_stay_equal_share_a_seed(hvd):
+    coins = Coins()
+    loader = DataLoader(range(96), 2, collate_fn=lambda _: coins[0])
+    fired = torch.stack(list(hvd.parallel_loader(loader)))
+    assert torch.equal(fired[:, :2], fired[:, 2:])
+    assert len(fired.unique(dim=0)) == 4
+
+
+NOISE = numpy.random.default_rng(0)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_global_variables_and_class_attributes_get_a_seed_per_sample(hvd, workers):
+    class Named(Shifted):
+        generator = random.Random(0)
+
+        def __getitem__(self, index):
+            return torch.tensor([NOISE.random(), self.generator.random()])
+
+    before = NOISE.bit_generator.state
+    loader = hvd.parallel_loader(DataLoader(Named(), 2, **fork_workers(workers)))
+    assert are_distinct([*loader, *loader])
+    assert NOISE.bit_generator.state == before
+
+
+def test_workers_of_all_ranks_have_different_seeds(hvd):
+    class Seeded(Shifted):
+        def __getitem__(self, index):
+            return self.seeds
+
+    def initialize(_):
+        info = get_worker_info()
+        assert torch.initial_seed() == info.seed
+        info.dataset.seeds = [info.seed, random.getrandbits(60), numpy.random.randint(1 << 60)]
+
+    options = {"sampler": range(2 * hvd.size()), "worker_init_fn": initialize, **fork_workers(2)}
+    batches = hvd.parallel_loader(DataLoader(Seeded(), hvd.size(), **options))
+    assert are_distinct(column for batch in batches for column in batch)
 
 
 def test_generator_from_worker_init_fn_gets_a_seed_per_sample(hvd):
@@ -355,6 +450,27 @@ def test_samples_of_different_shapes_raise_as_in_the_original(hvd):
     samples = [torch.ones(2), torch.ones(2), torch.ones(3), torch.ones(3)]
     with pytest.raises(RuntimeError, match="stack expects each tensor to be equal size"):
         list(hvd.parallel_loader(DataLoader(samples, 4)))
+
+
+@pytest.mark.parametrize("options", [{}, fork_workers(1), {"collate_fn": torch.stack}])
+def test_getitems_that_draws_one_size_per_batch_is_named(hvd, options):
+    class Resizing(Shifted):
+        def __getitems__(self, indices):
+            return [torch.ones(random.randint(1, 1000))] * len(indices)
+
+    with pytest.raises(RuntimeError, match="equal size") as caught:
+        list(hvd.parallel_loader(DataLoader(Resizing(), 4, **options)))
+    assert "__getitems__ draws random numbers" in caught.value.__notes__[-1]
+
+
+def test_collate_fn_may_draw_one_size_per_batch(hvd):
+    def resize(samples):
+        return torch.stack(samples)[:, : random.randint(1, 1000)]
+
+    loader = hvd.parallel_loader(DataLoader(torch.ones(8, 1000), 4, collate_fn=resize))
+    sizes = [each.shape[1] for each in loader]
+    assert sizes[0] != sizes[1]
+    assert hvd.allgather_object(sizes) == [sizes] * hvd.size()
 
 
 @pytest.mark.parametrize("collate_fn", [None, list])
