@@ -252,13 +252,14 @@ def _combine_fused(
         each is not None and (each.dtype, each.shape) == (first.dtype, first.shape)
         for each in running[:2]
     )
-    target = running if is_direct else RunningBuffers(*first.new_zeros(2, len(first)), 1.0)
+    targets: Any = running if is_direct else (*first.new_zeros(2, len(first)), 1.0)
     # The first operand only selects the kernel. With this size, it adds the counts in 64 bits.
+    operands = first.expand(2**31, -1), means, inv_stds, targets[0], targets[1], targets[2]
     mean, inv_std = torch.batch_norm_gather_stats_with_counts(
-        first.expand(2**31, -1), means, inv_stds, *target, max(layer.eps, _NEGLIGIBLE), weights
+        *operands, max(layer.eps, _NEGLIGIBLE), weights
     )
     if not is_direct:
-        running.update(*target[:2])
+        running.update(targets[0], targets[1])
     return _Statistics(mean, inv_std)
 
 
@@ -291,7 +292,8 @@ def _start_backward(
         offset, slope = sums / counts.sum()
         slope = slope * inv_std.square()
         scale = inv_std if weight is None else inv_std * weight
-        result = wide - offset.reshape(per_channel) - centered * slope.reshape(per_channel)
+        result: torch.Tensor = wide - offset.reshape(per_channel)
+        result = result - centered * slope.reshape(per_channel)
         return (result * scale.reshape(per_channel)).to(input.dtype)
 
     return _Backward(product * inv_std, total, sums, finish)
