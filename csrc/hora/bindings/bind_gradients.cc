@@ -1,4 +1,4 @@
-// Bindings for the classes that track and send an optimizer's gradients, and for Vote.
+// Bindings for the classes that track and send gradients or search their graphs, and for Vote.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -12,6 +12,8 @@
 #include "hora/bindings/gradients/gradient_collector.h"
 #include "hora/bindings/gradients/gradient_records.h"
 #include "hora/bindings/gradients/gradient_sender.h"
+#include "hora/bindings/gradients/graph_search.h"
+#include "hora/bindings/gradients/new_objects.h"
 #include "hora/bindings/ops/vote.h"
 
 namespace hora::bindings {
@@ -26,10 +28,15 @@ py::cpp_function MakeHook(const std::shared_ptr<GradientCollector>& collector, s
 }
 
 void BindRecords(py::module_& module) {
+  py::class_<GradientCounts>(module, "GradientCounts")
+      .def_readonly("frozen", &GradientCounts::frozen)
+      .def_readonly("of_frozen", &GradientCounts::of_frozen)
+      .def_readonly("missing", &GradientCounts::missing)
+      .def_readonly("sparse", &GradientCounts::sparse);
   py::class_<GradientRecords, std::shared_ptr<GradientRecords>>(module, "GradientRecords")
       .def(py::init())
       .def("holds", &GradientRecords::Holds)
-      .def("frozen", &GradientRecords::Frozen)
+      .def("count", &GradientRecords::Count)
       .def("present", &GradientRecords::Present)
       .def("gpu_signature", &GradientRecords::GpuSignature)
       .def("assigned", &GradientRecords::Assigned, py::arg("includes_modified"))
@@ -118,12 +125,30 @@ void BindCollector(py::module_& module) {
       .def("reset", &GradientCollector::Reset);
 }
 
+void BindSearches(py::module_& module) {
+  py::class_<GraphSearch>(module, "GraphSearch")
+      .def(py::init<py::type, py::int_>(), py::arg("parameter"), py::arg("parameter_bits"))
+      .def("mask_of", &GraphSearch::MaskOf, py::arg("root"), py::arg("on_function"))
+      .def("nodes", &GraphSearch::Nodes)
+      .def_property_readonly("leaves", &GraphSearch::leaves)
+      .def_property_readonly("has_plain_leaf", &GraphSearch::has_plain_leaf)
+      .def_property_readonly("first_number", &GraphSearch::first_number);
+  py::class_<NewObjects>(module, "NewObjects")
+      .def(py::init<py::type>(), py::arg("kind"))
+      .def("update", &NewObjects::Update)
+      .def("__contains__", &NewObjects::Contains)
+      .def("__call__", [](NewObjects& objects, std::string_view phase, py::handle /*info*/) {
+        if (phase == "start") objects.Update();
+      });
+}
+
 }  // namespace
 
 void BindGradients(py::module_& module) {
   BindRecords(module);
   BindSender(module);
   BindCollector(module);
+  BindSearches(module);
   py::class_<Vote>(module, "Vote")
       .def(py::init([](std::string name, std::string_view bits, py::handle options) {
         return std::make_unique<Vote>(std::move(name), bits, OptionsOf(options));

@@ -33,6 +33,11 @@ long VersionOf(py::handle tensor) {
   return PyLong_AsLong(Attribute(tensor, kVersion).ptr());
 }
 
+std::int64_t ElementCountOf(py::handle tensor) {
+  static PyObject* const kNumel = Name("numel");
+  return StealOrRaise(PyObject_CallMethodNoArgs(tensor.ptr(), kNumel)).cast<std::int64_t>();
+}
+
 bool RequiresGrad(py::handle tensor) {
   static PyObject* const kRequiresGrad = Name("requires_grad");
   return Attribute(tensor, kRequiresGrad).ptr() != Py_False;

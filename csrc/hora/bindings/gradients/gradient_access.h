@@ -27,6 +27,7 @@ struct GradientQueries {
 pybind11::object GradientOf(pybind11::handle parameter);
 void SetGradient(pybind11::handle parameter, pybind11::handle gradient);
 long VersionOf(pybind11::handle tensor);
+std::int64_t ElementCountOf(pybind11::handle tensor);
 bool RequiresGrad(pybind11::handle tensor);
 bool IsSparse(pybind11::handle tensor);
 bool IsOnCpu(pybind11::handle tensor);

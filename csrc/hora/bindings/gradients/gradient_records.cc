@@ -83,14 +83,6 @@ bool GradientRecords::Holds(py::handle groups) const {
   return next == slots_.end();
 }
 
-GradientRecords::Indices GradientRecords::Frozen() const {
-  Indices frozen;
-  for (std::size_t index = 0; index < slots_.size(); ++index) {
-    if (!RequiresGrad(slots_[index].parameter)) frozen.push_back(index);
-  }
-  return frozen;
-}
-
 GradientRecords::Indices GradientRecords::Present() const {
   Indices present;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
@@ -99,18 +91,37 @@ GradientRecords::Indices GradientRecords::Present() const {
   return present;
 }
 
-py::list GradientRecords::GpuSignature(const Indices& omitted, const py::type& lazy) const {
-  py::list signature;
+GradientCounts GradientRecords::Count() const {
+  GradientCounts counts;
+  for (std::size_t index = 0; index < slots_.size(); ++index) {
+    const py::object gradient = GradientOf(slots_[index].parameter);
+    const bool is_present = !gradient.is_none();
+    if (is_present && IsSparse(gradient)) ++counts.sparse;
+    if (!RequiresGrad(slots_[index].parameter)) {
+      counts.frozen.push_back(index);
+      if (is_present) ++counts.of_frozen;
+    } else if (!is_present) {
+      ++counts.missing;
+    }
+  }
+  return counts;
+}
+
+py::bytes GradientRecords::GpuSignature(const Indices& omitted, const py::type& lazy) const {
+  std::vector<std::uint64_t> signature;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     const py::object& parameter = slots_[index].parameter;
     if (!IsOnGpu(parameter) || std::ranges::binary_search(omitted, index)) continue;
     const bool requires_grad = RequiresGrad(parameter);
     if (!requires_grad && GradientOf(parameter).is_none()) continue;
     if (PyObject_TypeCheck(parameter.ptr(), reinterpret_cast<PyTypeObject*>(lazy.ptr()))) continue;
-    signature.append(py::make_tuple(index, slots_[index].revision, requires_grad,
-                                    GradientDTypeOf(parameter), parameter.attr("numel")()));
+    // Each dtype is one object, which is never freed.
+    const auto dtype = reinterpret_cast<std::uintptr_t>(GradientDTypeOf(parameter).ptr());
+    const auto size = static_cast<std::uint64_t>(ElementCountOf(parameter));
+    signature.insert(signature.end(),
+                     {index, slots_[index].revision, requires_grad ? 1u : 0u, dtype, size});
   }
-  return signature;
+  return {reinterpret_cast<const char*>(signature.data()), std::span(signature).size_bytes()};
 }
 
 std::pair<std::uint32_t, GradientRecords::Indices> GradientRecords::Checksum(

@@ -14,6 +14,13 @@
 
 namespace hora::bindings {
 
+struct GradientCounts {
+  std::vector<std::size_t> frozen;  // the parameters that do not require grad
+  std::size_t of_frozen = 0;        // their gradients
+  std::size_t missing = 0;          // the other parameters without a gradient
+  std::size_t sparse = 0;
+};
+
 // Holds the parameters, and each ready gradient until Release or Reset. It detects changes by the
 // identity and the version counter of a gradient. A write through `.data` or NumPy changes neither,
 // so only Checksum shows it. All methods require the GIL.
@@ -27,12 +34,12 @@ class GradientRecords {
   std::size_t size() const { return slots_.size(); }
   // Returns true if an optimizer's `param_groups` contain exactly these parameters, in order.
   bool Holds(pybind11::handle groups) const;
-  Indices Frozen() const;   // the parameters that do not require grad
   Indices Present() const;  // the parameters that have a gradient
-  // Returns five values for each GPU parameter with a gradient to reduce: its index, how often it
-  // was replaced, whether it requires grad, and the gradient's dtype and size. It omits the sorted
-  // indices `omitted`, and the instances of the class `lazy`.
-  pybind11::list GpuSignature(const Indices& omitted, const pybind11::type& lazy) const;
+  GradientCounts Count() const;
+  // Returns bytes that encode five values for each GPU parameter with a gradient to reduce: its
+  // index, how often it was replaced, whether it requires grad, and the gradient's dtype and size.
+  // It omits the sorted indices `omitted`, and the instances of the class `lazy`.
+  pybind11::bytes GpuSignature(const Indices& omitted, const pybind11::type& lazy) const;
 
   // Returns 32 bits that depend on the values and the `names` of the CPU gradients, but not on
   // their order or layout, and the indices of the gradients on other devices. `of_gradient` returns

@@ -375,5 +375,6 @@ class Call:
 
     def _release(self) -> None:
         """Drops the references to tensors, because the nodes of the totals refer to this object."""
+        self._owner.end_call()
         self._entered = self._left = self._failure = self._generators = None
         self._ties, self._totals = Ties(), []

@@ -8,11 +8,13 @@ from typing import Any, TypeVar, cast, overload
 
 from torch import nn
 
+from hora import runtime
 from hora._internal import script_warnings
 from hora.errors import UsageError
 from hora.membership.detect import is_elastic
 from hora.torch.divided.arguments.fields import without_fields
 from hora.torch.divided.call import Call, Function, start_call
+from hora.torch.divided.gradients.backward import patch_engine
 from hora.torch.divided.history import History
 from hora.torch.divided.layers import add_layers_of
 from hora.torch.divided.module import DividedContainer, DividedModule
@@ -169,6 +171,8 @@ def data_parallel(
             f"data_parallel: shares fits only {len(shares)} ranks, so this elastic job ends with "
             'an error if it shrinks or grows. Pass shares="auto"'
         )
+    if runtime.is_initialized() and runtime.size() > 1:
+        patch_engine()  # a pass with create_graph=True may precede the first call
     rebuild = functools.partial(data_parallel, **options.keywords())
     if function is None:
         return rebuild

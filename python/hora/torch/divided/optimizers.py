@@ -6,7 +6,7 @@ communicates, except for ``allreduce_max`` and the comparison of replicas.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 import torch
@@ -22,7 +22,6 @@ from hora.torch.optimizer.backward.running_statistics import STATISTICS, Packs, 
 from hora.torch.optimizer.backward.weak_model import WeakModel
 from hora.torch.optimizer.no_sync import is_in_no_sync
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.replica_check import (
@@ -45,7 +44,6 @@ __all__ = [
     "discard_gradients",
     "divided_models",
     "exceeds_rounding",
-    "gradient_dtype",
     "has_wrapped_loader",
     "held_parameters",
     "hooked_parameters",
@@ -58,6 +56,7 @@ __all__ = [
     "rank_weights",
     "reporting_late_error",
     "statistics_of",
+    "unhooked",
     "wait_for_gpu_hooks",
     "weights_set",
     "wrapped_models",
@@ -90,6 +89,15 @@ def wrapped_models() -> list[WrappedModel]:
 def hooked_parameters(*, of_all_ranks: bool = False) -> set[int]:
     """Returns the ``id`` of each parameter that an optimizer reduces, or does so over all ranks."""
     return GradientReducer.hooked_parameters(0 if of_all_ranks else None)
+
+
+def unhooked(leaves: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns the distinct leaves that no optimizer of all ranks holds."""
+    ids = set(map(id, leaves))
+    for each in TrackedParameters.instances:
+        if ids and not (each.is_suspended or each.set_id):
+            ids = ids - each.ids
+    return list({id(each): each for each in leaves if id(each) in ids}.values()) if ids else []
 
 
 def other_parameters(leaves: Collection[int], reached: Collection[int] | None) -> set[int]:

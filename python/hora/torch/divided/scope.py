@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import bisect
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol
 
@@ -20,6 +20,7 @@ from hora.torch.operations.gather_scatter import allgather
 from hora.torch.parts.results import BatchResults
 
 _MAX_SPANS = 4096  # per thread
+_OUTSIDE = "hora.outside of divided calls"  # a key of a node's metadata
 
 
 class RunningCall(Protocol):
@@ -65,7 +66,9 @@ class Spans:
         """Returns the call that has created ``node``."""
         number = node._sequence_nr()
         index = bisect.bisect(self._firsts, number) - 1
-        return self._spans[index] if index >= 0 and number < self._spans[index].end else None
+        if index < 0 or number >= self._spans[index].end or _OUTSIDE in node.metadata:
+            return None
+        return self._spans[index]
 
 
 class _Thread(threading.local):
@@ -94,6 +97,14 @@ running_passes: list[PassScope] = []  # of all threads, because autograd has its
 def next_node_number() -> int:
     """Returns the sequence number of the next node that this thread creates."""
     return int(torch.autograd._get_sequence_nr())  # type: ignore[attr-defined]
+
+
+def mark_as_outside(nodes: Iterable[Any], first: int) -> None:
+    """Keeps other threads from taking the nodes since ``first`` for those of their calls."""
+    end = next_node_number()
+    for node in nodes:
+        if first <= node._sequence_nr() < end:
+            node.metadata[_OUTSIDE] = True
 
 
 def enclosing_span() -> Span | None:

@@ -19,8 +19,8 @@ from torch.autograd.graph import Node
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.autograd import Gradient, differentiable, graph_nodes
+from hora.torch.operations.averages import Averages, Gradients, Like, grad_with_averages, nodes_of
 from hora.torch.optimizer.no_sync import parameters_in_no_sync
-from hora.torch.parts.averages import Averages, Gradients, Like, grad_with_averages, nodes_of
 from hora.torch.parts.part import Part
 from hora.torch.parts.results import Select
 from hora.torch_patches.backward_calls import Engine, EngineCall, Layer, patch_backward

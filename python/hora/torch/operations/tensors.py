@@ -128,3 +128,8 @@ def is_movable(tensor: torch.Tensor, *, is_loaded: bool = False) -> bool:
     """
     storage = tensor.untyped_storage()
     return (is_loaded or storage.resizable()) and not (storage.is_shared() or has_aliases(tensor))
+
+
+def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
+    """Returns the dtype of a parameter's gradient, which ``grad_dtype`` can override."""
+    return getattr(parameter, "grad_dtype", None) or parameter.dtype

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import compress
+from operator import add
 from typing import Any
 
 import numpy
@@ -193,49 +195,74 @@ def _reduce_single(
     The ranks' numbers may differ in type and device, as when ``sum`` of an empty list gives 0. All
     therefore send the same fields. The hosts exchange the types, so they need not wait for a GPU.
     """
-    own = _fields_of(number, weight)
     is_float = isinstance(number, torch.Tensor) and number.is_floating_point()
-    kinds = torch.tensor([is_float, has_grad, own.is_cuda], dtype=torch.float64, device="cpu")
-    on_host = torch.cat([kinds, torch.zeros_like(own, device="cpu") if own.is_cuda else own])
-    name, handle = batch.gpu_operation, None
-    if own.is_cuda:
-        handle = allreduce_async_(own, name=name, op=Sum, process_set=batch.process_set)
-    with batch.ending_on_mismatch(handle):
-        any_is_float, any_has_grad, any_is_on_gpu = _allreduce(batch, on_host)[:3].tolist()
-    if handle is not None:
-        sums = handle.wait()
-    elif any_is_on_gpu:
-        own = own.to(receiving_gpu())
-        sums = allreduce_(own, name=name, op=Sum, process_set=batch.process_set).cpu()
+    on_gpu: torch.Tensor | None = None
+    if isinstance(number, torch.Tensor) and number.is_cuda:
+        on_gpu = _fields_on_gpu(number, weight)
+        own = [0.0, 0.0, 0.0, 0.0 if isinstance(weight, torch.Tensor) else weight]
     else:
-        sums = on_host[3:]
+        own = _fields_on_host(number, weight := float(weight))
+    kinds = is_float, not is_float, has_grad, on_gpu is not None, isinstance(weight, torch.Tensor)
+    on_host = torch.tensor([*kinds, *own], dtype=torch.float64, device="cpu")
+    name, handle = batch.gpu_operation, None
+    if on_gpu is not None:
+        handle = allreduce_async_(on_gpu, name=name, op=Sum, process_set=batch.process_set)
+    with batch.ending_on_mismatch(handle):
+        received = _allreduce(batch, on_host).tolist()
+    any_is_float, any_is_int, any_has_grad, any_is_on_gpu, any_counts_on_gpu = received[:5]
+    sums: list[Any] = received[5:]
+    if handle is not None:
+        # Each addition is a kernel, so the fields that are 0 on all ranks stay on the host.
+        are_used = any_is_int, any_is_int, any_is_float, any_counts_on_gpu
+        for index, field in compress(enumerate(handle.wait().unbind()), are_used):
+            sums[index] = field + sums[index] if sums[index] else field
+    elif any_is_on_gpu:
+        zeros = torch.zeros(len(sums), dtype=torch.float64, device=receiving_gpu())
+        fields = allreduce_(zeros, name=name, op=Sum, process_set=batch.process_set).tolist()
+        sums = list(map(add, fields, sums))
 
-    high, low, rest, terms = sums.unbind()
+    high, low, rest, terms = sums
     if not batch.is_mean and not any_is_float:
         if isinstance(number, int):
             return int(high) * _BASE + int(low), terms, False
-        result = high.long() * _BASE + low.long()
+        result = _as_tensor(high).long() * _BASE + _as_tensor(low).long()
     else:
         dtype = number.dtype if isinstance(number, torch.Tensor) and is_float else float_dtype
-        result = (high * _BASE + low + rest).to(_at_least_float32(dtype))
-        result = (result / terms.to(result.dtype) if batch.is_mean else result).to(dtype)
+        result = _as_tensor(high * _BASE + low + rest if any_is_int else rest)
+        result = (result / terms if batch.is_mean else result).to(dtype)
     shape = () if isinstance(number, int) else number.shape
     return result.reshape(shape).detach(), terms, bool(any_has_grad)
 
 
-def _fields_of(number: torch.Tensor | int, weight: Count) -> torch.Tensor:
+def _as_tensor(field: torch.Tensor | float) -> torch.Tensor:
+    if isinstance(field, torch.Tensor):
+        return field
+    return torch.tensor(field, dtype=torch.float64, device="cpu")
+
+
+def _fields_on_host(number: torch.Tensor | int, weight: float) -> list[float]:
     """Returns the two digits of an integer, a floating-point number and 1, times ``weight``."""
-    if isinstance(number, int):
-        fields = torch.tensor([*divmod(number, _BASE), 0, 1], dtype=torch.float64, device="cpu")
-        return _times(fields, weight)
+    value = number if isinstance(number, int) else number.item()
+    fields = (0, 0, value, 1) if isinstance(value, float) else (*divmod(value, _BASE), 0, 1)
+    return [each * weight if weight else 0.0 for each in fields]  # 0 times NaN is NaN
+
+
+def _fields_on_gpu(number: torch.Tensor, weight: Count) -> torch.Tensor:
+    """Like ``_fields_on_host``. The last field is 0 if the host knows ``weight``."""
     number = number.reshape(())
+    weight = weight.to(number.device) if isinstance(weight, torch.Tensor) else weight
     fields = number.new_zeros(4, dtype=torch.float64)
-    fields[3].fill_(1)
-    if not number.is_floating_point():
-        fields[0], fields[1] = number.long() >> _DIGIT_BITS, number.long() & (_BASE - 1)
-        return _times(fields, weight)
-    fields = _times(fields, weight)
-    fields[2] = _times(number.to(_at_least_float32(number.dtype)), weight)
+    if number.is_floating_point():
+        values = {2: number}
+    else:
+        values = {0: number.long() >> _DIGIT_BITS, 1: number.long() & (_BASE - 1)}
+    for index, value in values.items():
+        if isinstance(weight, torch.Tensor):
+            fields[index].addcmul_(value.masked_fill(weight == 0, 0), weight)
+        elif weight:
+            fields[index].add_(value, alpha=weight)
+    if isinstance(weight, torch.Tensor):
+        fields[3].copy_(weight)
     return fields
 
 
@@ -250,7 +277,9 @@ def _with_gradient(
         if not batch.is_mean:
             return gradients
         wide = gradients[0].to(_at_least_float32(gradients[0].dtype))
-        return [_times(wide / terms, weight)]
+        if isinstance(weight, torch.Tensor) or isinstance(terms, torch.Tensor):
+            return [_times(wide / terms, weight)]
+        return [_times(wide, weight and weight / terms)]
 
     assert batch.attach is not None
     ignore_if_empty(value, weight)  # a repeated sample may have no terms either

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 averaged = []
 average = leaf_gradients._average
-leaf_gradients._average = lambda x, y: (averaged.extend(z.leaf.numel() for z in x), average(x, y))
+leaf_gradients._average = lambda x, y: (averaged.extend(z.numel() for z in x), average(x, y))
 
 
 def train(forward, parameters, no_sync):

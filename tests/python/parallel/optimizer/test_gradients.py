@@ -155,17 +155,17 @@ def test_ranks_without_sparse_rows_take_part(hvd, as_dense):
 
 
 @pytest.mark.ranks(2)
-def test_sparse_and_dense_gradients_mismatch(hvd):
-    """A rank that has never had a sparse gradient sends dense zeros, which must not hang."""
+@pytest.mark.parametrize("overlap", [False, True])
+def test_rank_that_has_never_had_a_sparse_gradient_takes_part(hvd, overlap):
     table = nn.Embedding(4, 2, sparse=True)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(table.parameters(), lr=0.1))
+    hvd.broadcast_parameters(table)
+    inner = torch.optim.SGD(table.parameters(), lr=0.1)
+    optimizer = hvd.DistributedOptimizer(inner, overlap=overlap)
     if hvd.rank() == 0:
         table(torch.tensor([2])).sum().backward()
-    with pytest.raises(MismatchError, match=r"group0\.param0"):
-        optimizer.step()
-    optimizer.zero_grad()
-    table(torch.tensor([1])).sum().backward()
     optimizer.step()
+    assert table.weight.grad.indices().tolist() == [[2]]
+    torch.testing.assert_close(table.weight.grad.values(), torch.full((1, 2), 1 / hvd.size()))
 
 
 @pytest.mark.parametrize(

@@ -89,6 +89,5 @@ def test_parameter_votes_combine_although_the_ranks_have_different_indices():
         {0, 2},
         set(),
         {2},
-        set(),
-        set(),
+        *[set()] * 4,
     )

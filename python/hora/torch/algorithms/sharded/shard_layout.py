@@ -11,7 +11,7 @@ import torch
 
 from hora.torch.algorithms.sharded.host_group import HostGroup
 from hora.torch.algorithms.sharded.shared_gradients import SharedGradients
-from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
+from hora.torch.operations.tensors import gradient_dtype
 
 # Parameters are cut at multiples of this, so that each element takes the same vectorized code path,
 # and is rounded in the same way, as in an update of the whole parameter.

@@ -21,8 +21,7 @@ from hora.torch.algorithms.sharded.shared_tensor import (
     is_plain,
     tensor_over,
 )
-from hora.torch.operations.tensors import has_aliases, is_movable
-from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
+from hora.torch.operations.tensors import gradient_dtype, has_aliases, is_movable
 
 # Gradients of this total size leave the cache before the step reads them.
 _NONTEMPORAL_MIN_BYTES = 16 << 20

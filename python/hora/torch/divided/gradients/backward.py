@@ -7,9 +7,8 @@ and then runs the checks, the averages and the error handling of the other modul
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
-from contextlib import nullcontext
-from operator import attrgetter
+from collections.abc import Iterator, Sequence
+from operator import itemgetter
 from typing import Any, cast
 
 import torch
@@ -21,19 +20,21 @@ from hora.torch.divided.gradients.crossings import Captured, Owner, Pass, owners
 from hora.torch.divided.gradients.entrances import check_entrances, check_inner_pass
 from hora.torch.divided.gradients.failed_passes import Failure, after_error, agree_on_failure
 from hora.torch.divided.gradients.grad_calls import run_grad
+from hora.torch.divided.gradients.new_tensors import NewTensors
 from hora.torch.divided.gradients.rank_weights import check_rank_weights
 from hora.torch.divided.gradients.reach import is_checkpoint
-from hora.torch.divided.scope import running_call, running_passes
+from hora.torch.divided.gradients.weak_tensors import WeakTensors
+from hora.torch.divided.scope import mark_as_outside, next_node_number, running_call, running_passes
 from hora.torch.operations.autograd import graph_nodes
-from hora.torch.parts.averages import nodes_of
+from hora.torch.operations.averages import nodes_of
 from hora.torch_patches.backward_calls import Engine, EngineCall, Layer, patch_backward
 
 _NAME = "data_parallel.autograd"
-_NUMBER = attrgetter("number")
-# The calls whose nodes a pass may reach. The nodes of its results keep a call in this set. Without
-# them, the script may still hold a tensor from inside the latest call, until the next step.
+# The calls whose nodes a pass may reach. The nodes of its results keep a call in this set.
 _live_calls: weakref.WeakSet[Owner] = weakref.WeakSet()
-_latest_call: list[Owner] = []  # at most one
+# Without such nodes, the script may still hold a tensor from inside the latest call, until the next
+# step. This list has at most one item: the ``number`` and ``passes`` of that call.
+_latest_call: list[tuple[int, Iterator[int]]] = []
 
 
 class _Pass(Pass):
@@ -54,12 +55,18 @@ class _Pass(Pass):
         self.failure: Failure | None = None
 
 
-def watch_backward_passes(call: Owner) -> None:
-    """Checks the backward passes that may reach this call."""
+def patch_engine() -> None:
+    """Routes all further backward passes through this module."""
     patch_backward(Layer.DIVIDED, _run_backward)
     patch_backward(Layer.DIVIDED_ERRORS, _run_engine)
+
+
+def watch_backward_passes(call: Owner) -> None:
+    """Checks the backward passes that may reach a call. ``Owner.end_call`` must follow."""
+    patch_engine()
+    call.new_tensors = NewTensors()
     _live_calls.add(call)
-    _latest_call[:] = [call]
+    _latest_call[:] = [(call.number, call.passes)]
 
 
 def _on_backward(optimizer: int) -> None:
@@ -79,16 +86,16 @@ optimizers.on_step(_on_step)
 
 def _run_backward(engine: Engine, arguments: EngineCall) -> Any:
     current = _Pass(arguments)
-    if current.enclosing is None and _live_calls:
+    if current.enclosing is None and (_live_calls or _latest_call):
         _find_calls(current, arguments)
     elif running_call() is not None:
         check_inner_pass(current.roots, accumulates=arguments.accumulate_grad)
+    if current.outer is None:
+        current.new_tensors = NewTensors()
     running_passes.append(current)
-    # Autograd's threads for GPUs would give new nodes the sequence numbers of other calls.
-    is_serial = arguments.create_graph
     try:
-        with torch.autograd.set_multithreading_enabled(False) if is_serial else nullcontext():
-            return _run_pass(engine, arguments, current)
+        run = _run_pass_with_graph if arguments.create_graph else _run_pass
+        return run(engine, arguments, current)
     except Exception as error:
         agreed = after_error(error, current, current.failure)
         if agreed is error:
@@ -97,6 +104,8 @@ def _run_backward(engine: Engine, arguments: EngineCall) -> Any:
     finally:
         running_passes.remove(current)
         current.failure = None
+        if current.new_tensors is not None:
+            current.new_tensors.close()
         for each in () if arguments.keep_graph else current.owners:
             each.results = []  # a hook may refer to the graph
     try:
@@ -126,11 +135,11 @@ def _find_calls(current: _Pass, arguments: EngineCall) -> None:
     nodes = check_entrances(current.roots, current.spans)
     owners = owners_of(nodes)
     # A checkpoint may hide the calls until it recomputes them.
-    first = owners or (_latest_call if any(map(is_checkpoint, nodes)) else ())
+    first = [(each.number, each.passes) for each in owners]
+    first = first or (_latest_call if any(map(is_checkpoint, nodes)) else [])
     if first and current.outer is None and current.is_shared:
-        latest = max(first, key=_NUMBER)
-        latest.passes += 1
-        current.key = latest.number, latest.passes
+        number, passes = max(first, key=itemgetter(0))
+        current.key = number, next(passes)
     # Otherwise, it suffices that the crossings of earlier calls add their owners when they run.
     needs_all = arguments.inputs or arguments.create_graph
     has_earlier = len(_live_calls) > len(owners)
@@ -144,14 +153,27 @@ def _find_calls(current: _Pass, arguments: EngineCall) -> None:
 
 
 def _merged(calls: Sequence[Captured]) -> Captured:
+    leaves = [leaf for each in calls for leaf in each.leaves]
     return Captured(
-        [leaf for each in calls for leaf in each.leaves],
+        leaves,
         any(each.has_others for each in calls),
         any(each.has_checkpoint for each in calls),
         any(each.has_unreduced for each in calls),
-        [leaf for each in calls for leaf in each.readable],
+        WeakTensors((leaf for each in calls for leaf in each.readable), leaves),
         rank_weights=calls[-1].rank_weights,
     )
+
+
+def _run_pass_with_graph(engine: Engine, arguments: EngineCall, current: _Pass) -> Any:
+    """Runs a pass that creates nodes. Each thread has its own sequence numbers for them."""
+    first = next_node_number()
+    with torch.autograd.set_multithreading_enabled(False):
+        result = _run_pass(engine, arguments, current)
+    if current.enclosing is None and not current.spans:  # another thread may make the calls
+        leaves = leaf_gradients.leaves_of(current.roots) if current.accumulates else []
+        gradients = [x for x in (*(result or ()), *(x.grad for x in leaves)) if x is not None]
+        mark_as_outside(graph_nodes(nodes_of(gradients)), first)
+    return result
 
 
 def _run_pass(engine: Engine, arguments: EngineCall, current: _Pass) -> Any:
@@ -162,7 +184,7 @@ def _run_pass(engine: Engine, arguments: EngineCall, current: _Pass) -> Any:
         return run_grad(engine, arguments, current) if current.owners else engine(arguments)
     outer = current.outer
     if outer is not None and (current.enclosing or any(x.has_others for x in outer.calls)):
-        outer.hidden += map(weakref.ref, leaf_gradients.hidden_leaves(current.roots))
+        outer.hidden += map(weakref.ref, leaf_gradients.leaves_of(current.roots))
     result = engine(arguments)
     if outer is not None:
         outer.hidden += current.hidden

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any, NamedTuple
 
 from hora.errors import MismatchError
@@ -11,6 +12,7 @@ from hora.torch.divided.gradients.crossings import Captured, Exit, RankWeights
 from hora.torch.divided.gradients.leaf_gradients import without_optimizer
 from hora.torch.divided.gradients.rank_weights import current_rank_weights
 from hora.torch.divided.gradients.reach import Reach
+from hora.torch.divided.gradients.weak_tensors import WeakTensors
 
 
 class Facts(NamedTuple):
@@ -65,5 +67,8 @@ class Captures:
         captured = Captured(self._reach.leaves, has_others, has_checkpoint, rank_weights=weights)
         if len(gathered.has_unreduced) == 1 or not any(gathered.has_unreduced):
             return captured
-        readable, ddp_models = self._state.trainable_tensors(), self._state.ddp_models()
+        # The script may keep a result, and thus this tuple, for longer than the models.
+        tensors = self._reach.without_new(self._state.trainable_tensors())
+        readable = WeakTensors(tensors, self._reach.leaves)
+        ddp_models = list(map(weakref.ref, self._state.ddp_models()))
         return captured._replace(has_unreduced=True, readable=readable, ddp_models=ddp_models)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from itertools import count
 from operator import attrgetter
 from typing import Any, NamedTuple, cast
 
@@ -19,10 +20,12 @@ import torch
 
 from hora.core.ops import SequenceCounter
 from hora.process_sets import global_process_set
+from hora.torch.divided import optimizers
 from hora.torch.divided.balancing.division import Division
 from hora.torch.divided.gradients.inner_gradients import WatchedResult
+from hora.torch.divided.gradients.new_tensors import NewTensors
 from hora.torch.divided.scope import PassScope, running_passes
-from hora.torch.parts.averages import Averages, Gradients, Like
+from hora.torch.operations.averages import Averages, Gradients, Like
 from hora.torch.parts.results import BatchResults, Select
 from hora.torch.parts.rows import gather_rows
 
@@ -50,8 +53,8 @@ class Captured(NamedTuple):
     has_unreduced: bool = False  # any rank may have read a leaf that no optimizer reduces
     # If has_unreduced is set: the leaves and the DDP models to which the function refers, in the
     # same order on all ranks.
-    readable: Sequence[torch.Tensor] = ()
-    ddp_models: Sequence[Any] = ()
+    readable: Iterable[torch.Tensor] = ()
+    ddp_models: Sequence[weakref.ref[Any]] = ()
     rank_weights: RankWeights = RankWeights()  # a flag is set if any rank has set it
 
 
@@ -63,8 +66,15 @@ class Owner:
         self.number = numbers.next()
         self.captured = Captured()
         self.results: list[WatchedResult] = []  # if one may depend on another
-        self.passes = 0  # the backward passes that have entered here first
+        self.passes = count(1)  # numbers the backward passes that enter here first
+        self.new_tensors: NewTensors | None = None  # while the call runs
         self._count = 0
+
+    def end_call(self) -> None:
+        """Stops recording the new tensors."""
+        if self.new_tensors is not None:
+            self.new_tensors.close()
+            self.new_tensors = None
 
     def next_index(self) -> int:
         """Returns the index of a new crossing."""
@@ -82,6 +92,7 @@ class Pass(PassScope):
         key: Set if the other ranks make the same pass, and this one is the outermost.
         owners: Those whose crossings the pass has reached.
         hidden: The leaves that the passes of reentrant checkpoints inside the calls have reached.
+        new_tensors: For an outermost pass, those that its checkpoints create.
         optimizers: The key of each optimizer that the pass has reached.
         derivatives: With ``create_graph=True``, the owner of the crossings that the pass creates.
         tokens: With ``create_graph=True``, those of the crossings that have run or been created.
@@ -95,6 +106,7 @@ class Pass(PassScope):
         self.key: PassKey | None = None
         self.owners: set[Owner] = set()
         self.hidden: list[weakref.ref[torch.Tensor]] = []
+        self.new_tensors: NewTensors | None = None
         self.optimizers: set[int] = set()
         self.derivatives: Owner | None = None
         self.tokens: list[torch.Tensor] = []
@@ -103,6 +115,12 @@ class Pass(PassScope):
     def calls(self) -> list[Captured]:
         """What the calls of the pass have read, in the same order on all ranks."""
         return [each.captured for each in sorted(self.owners, key=attrgetter("number"))]
+
+    def hidden_leaves(self) -> list[torch.Tensor]:
+        """Returns those of ``hidden`` that existed before the pass, and that no optimizer holds."""
+        leaves = optimizers.unhooked([x for each in self.hidden if (x := each()) is not None])
+        new = () if self.new_tensors is None else self.new_tensors.select(leaves)
+        return [each for each in leaves if id(each) not in new]
 
     def record(
         self, crossing: Crossing, values: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]
@@ -228,7 +246,7 @@ class Entry(Crossing):
         results: dict[int, torch.Tensor | None] = {}
         own = [gradients[each] for each in self._shared]
         likes = [self.outputs[each] for each in self._shared]
-        averages = Averages(self.operation, global_process_set, own, likes) if own else None
+        averages = Averages(self.operation, global_process_set, own, likes).start() if own else None
         if self._row_dims:
             results |= zip(self._row_dims, self._gather(gradients, current), strict=True)
         if averages is not None:

@@ -13,7 +13,8 @@ from hora.torch.divided.scope import Spans
 def check_entrances(roots: list[Any], spans: Spans) -> list[Any]:
     """Returns the nodes up to the calls. Raises if the pass enters one elsewhere than a result."""
     nodes = list(_up_to_crossings(roots))
-    if (inner := next(filter(spans.find, nodes), None)) is not None:
+    suspects = list(filter(spans.find, nodes))
+    if suspects and (inner := _confirmed(suspects, nodes)) is not None:
         raise UsageError(
             "data_parallel: the loss uses a tensor from inside a divided call that the call has "
             f"not returned (the result of {inner.name()}), so the tensor covers only this rank's "
@@ -41,12 +42,27 @@ def check_inner_pass(roots: list[Any], *, accumulates: bool) -> None:
         )
 
 
-def _up_to_crossings(roots: list[Any]) -> Iterator[Any]:
-    """Yields the nodes of a pass, up to and including the first crossing on each path."""
+def _confirmed(suspects: list[Any], nodes: list[Any]) -> Any:
+    """Returns a node of a call, given those whose sequence numbers lie within one, or None.
+
+    Each thread numbers its nodes from 0. If a suspect shares its number with another node inside a
+    call, the numbers prove nothing, and only the nodes that the results reach count.
+    """
+    exits = [each for each in nodes if isinstance(getattr(each, "crossing", None), Exit)]
+    roots = [each for node in exits for each, _ in node.next_functions if each is not None]
+    inside = set(_up_to_crossings(roots, through=Exit))
+    numbers = {each._sequence_nr() for each in inside}
+    if any(each not in inside and each._sequence_nr() in numbers for each in suspects):
+        return next(filter(inside.__contains__, suspects), None)
+    return suspects[0]
+
+
+def _up_to_crossings(roots: list[Any], through: type[Exit] | tuple[()] = ()) -> Iterator[Any]:
+    """Yields the nodes of a pass, up to the first crossing of another class than ``through``."""
     nodes, seen = list(roots), {None, *roots}
     for node in nodes:
         yield node
-        if not hasattr(node, "crossing"):
+        if not hasattr(node, "crossing") or isinstance(node.crossing, through):
             for each, _ in node.next_functions:
                 if each not in seen:
                     seen.add(each)

@@ -14,7 +14,7 @@ from hora.torch.divided import reports
 from hora.torch.divided.gradients import leaf_gradients
 from hora.torch.divided.gradients.crossings import Pass, as_shared
 from hora.torch.divided.scope import this_thread
-from hora.torch.parts.averages import Averages, Gradients, Like, grad_with_averages, nodes_of
+from hora.torch.operations.averages import Averages, Gradients, Like, grad_with_averages, nodes_of
 from hora.torch.parts.part import NO_PART
 from hora.torch.parts.results import BatchResults
 from hora.torch.parts.rows import gather_rows

@@ -7,28 +7,29 @@ its gradients to the shards by then.
 from __future__ import annotations
 
 import sys
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
 
 from hora import runtime
-from hora.core.ops import ReduceOp, reset_count
+from hora.core.ops import reset_count
 from hora.errors import StallError, UsageError
+from hora.process_sets import global_process_set
 from hora.torch.divided import optimizers, reports
 from hora.torch.divided.balancing.speeds import end_lap
 from hora.torch.divided.gradients.crossings import Captured, Pass, as_shared
-from hora.torch.divided.gradients.leaf_matching import Match, match_leaves
+from hora.torch.divided.gradients.leaf_matching import match_leaves
 from hora.torch.operations.autograd import graph_nodes
-from hora.torch.operations.handle import wait_all
-from hora.torch.operations.submission import start_group_in_place
+from hora.torch.operations.averages import Averages, Like
 from hora.torch.operations.tensors import PLAIN_TYPES
-from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch_patches.dynamo import never_compile
 from hora.torch_patches.optimizer_steps import patch_steps
+
+_NAME = "data_parallel.leaves.grad"
 
 
 def without_optimizer(
@@ -39,12 +40,10 @@ def without_optimizer(
     An optimizer also reduces the other parameters of its model, if the pass reaches it. ``reached``
     has the key of each such optimizer. By default, it is those that hold one of ``leaves``.
     """
-    hooked = optimizers.hooked_parameters(of_all_ranks=True)
-    if hooked.issuperset(map(id, leaves)):
+    if not (unhooked := optimizers.unhooked(leaves)):
         return []
-    unheld = {id(each): each for each in leaves}
-    hooked |= optimizers.other_parameters(unheld, reached)
-    return [leaf for key, leaf in unheld.items() if key not in hooked and not _is_sharded(leaf)]
+    others = optimizers.other_parameters(set(map(id, leaves)), reached)
+    return [each for each in unhooked if id(each) not in others and not _is_sharded(each)]
 
 
 def _is_sharded(leaf: torch.Tensor) -> bool:
@@ -64,8 +63,8 @@ class PendingLeaves:
 
     def clear(self) -> None:
         """Forgets the leaves."""
-        self._readable: dict[int, torch.Tensor] = {}
-        self._reached: dict[int, torch.Tensor] = {}
+        self._readable: MutableMapping[int, torch.Tensor] = {}
+        self._reached: MutableMapping[int, torch.Tensor] = {}
         self._is_due = False
         self._group = reset_count()
 
@@ -76,7 +75,12 @@ class PendingLeaves:
 
     def leaves(self) -> list[torch.Tensor]:
         """Returns the leaves that any rank may have reached."""
-        return list((self._readable | self._reached).values())
+        return list({**self._readable, **self._reached}.values())
+
+    def hold_weakly(self) -> None:
+        """Lets the script delete the leaves before their average."""
+        self._readable = WeakValueDictionary(self._readable)
+        self._reached = WeakValueDictionary(self._reached)
 
     def add(self, calls: Sequence[Captured], leaves: Sequence[torch.Tensor]) -> None:
         """Adds the leaves without an optimizer that a pass has reached through these calls."""
@@ -116,7 +120,7 @@ deferred = PendingLeaves()
 def average_leaves(inputs: Sequence[Any], current: Pass) -> None:
     """Ends an outermost pass. ``inputs`` is the argument of ``backward()``. Collective."""
     leaves = [leaf for each in current.calls for leaf in each.leaves]
-    leaves += (leaf for each in current.hidden if (leaf := each()) is not None)
+    leaves += current.hidden_leaves()
     if inputs:
         requested = {id(getattr(getattr(x, "node", None), "variable", x)) for x in inputs}
         leaves = [each for each in leaves if id(each) in requested]
@@ -124,21 +128,6 @@ def average_leaves(inputs: Sequence[Any], current: Pass) -> None:
     if unreduced or deferred.is_due or any(x.captured.has_unreduced for x in current.owners):
         with naming_the_remedy():
             _end_pass(current.calls, unreduced, current)
-
-
-def hidden_leaves(roots: list[Any]) -> list[torch.Tensor]:
-    """Returns the leaves of a checkpoint's own pass, except for those that replace its inputs."""
-    node: Any = torch._C._current_autograd_node()
-    inputs = [x._input_metadata[i] for x, i in node.next_functions if x is not None]
-    shapes = [tuple(each.shape) for each in inputs if not each.is_nested_tensor]
-    parameters, plain = [], defaultdict(list)
-    for leaf in leaves_of(roots):
-        if isinstance(leaf, nn.Parameter):
-            parameters.append(leaf)
-        elif not leaf.is_nested:
-            plain[tuple(leaf.shape)].append(leaf)
-    surplus = (each for shape, each in plain.items() if len(each) > shapes.count(shape))
-    return [*parameters, *(leaf for each in surplus for leaf in each)]
 
 
 def leaves_of(roots: list[Any]) -> list[torch.Tensor]:
@@ -162,8 +151,9 @@ def _end_pass(calls: Sequence[Captured], leaves: Sequence[torch.Tensor], current
     deferred.add(calls, leaves)
     if not deferred.is_due:
         return
-    models = (x for each in calls for x in each.ddp_models)
+    models = (model for each in calls for x in each.ddp_models if (model := x()) is not None)
     if optimizers.is_in_no_sync() or not all(each.require_backward_grad_sync for each in models):
+        deferred.hold_weakly()
         patch_steps(_after_step)
     else:
         deferred.average(current)
@@ -175,7 +165,8 @@ def end_nested_pass(calls: Sequence[Captured], current: Pass) -> None:
     """Averages the plain tensors. A checkpoint around the calls passes on their gradients next."""
     if any(each.has_others and each.has_unreduced for each in calls):
         plain = [x for each in calls for x in each.leaves if not isinstance(x, nn.Parameter)]
-        _average(match_leaves([], without_optimizer(plain)), current)
+        readable = [x for each in calls for x in each.readable if not isinstance(x, nn.Parameter)]
+        _average(match_leaves(readable, without_optimizer(plain)), current)
 
 
 @never_compile
@@ -183,8 +174,8 @@ def _after_step(optimizer: torch.optim.Optimizer) -> None:
     deferred.check_step(optimizer)
 
 
-def _reject_partial_optimizers(matches: Sequence[Match]) -> None:
-    if not optimizers.hooked_parameters().isdisjoint(id(each.leaf) for each in matches):
+def _reject_partial_optimizers(leaves: Sequence[torch.Tensor]) -> None:
+    if not optimizers.hooked_parameters().isdisjoint(map(id, leaves)):
         raise UsageError(
             f"data_parallel: the call divides its rows among all {runtime.size()} ranks, but the "
             "optimizer of its parameters averages over a smaller process set. Remove process_set "
@@ -192,32 +183,13 @@ def _reject_partial_optimizers(matches: Sequence[Match]) -> None:
         )
 
 
-def _average(matches: Sequence[Match], current: Pass) -> None:
-    if not matches:
+def _average(leaves: Sequence[torch.Tensor], current: Pass) -> None:
+    if not leaves:
         return
-    own = [each.leaf.grad for each in matches]
-    means = [_operand(each.leaf) for each in matches]
-    groups: defaultdict[object, list[torch.Tensor]] = defaultdict(list)
-    for each in means:
-        groups[each.device, each.dtype].append(each)
-    options = Options(ALLREDUCE, reduce_op=ReduceOp.AVERAGE)
-    handles = [
-        start_group_in_place(f"data_parallel.leaves.grad.{index}", group, options)
-        for index, group in enumerate(groups.values())
-    ]
-    wait_all(handles)
+    own = [each.grad for each in leaves]
+    likes = list(map(Like.of_gradient, leaves))
+    means = Averages(_NAME, global_process_set, own, likes, in_place=True).wait()
     with torch.enable_grad():
         results = as_shared(means, own, current)
-    for (leaf, sparse_dim), result in zip(matches, results, strict=True):
-        assert result is not None
-        leaf.grad = result.to_sparse(sparse_dim) if sparse_dim else result
-
-
-def _operand(leaf: torch.Tensor) -> torch.Tensor:
-    """Returns the gradient as a dense tensor that an allreduce may overwrite."""
-    gradient = leaf.grad
-    if gradient is None:
-        return torch.zeros_like(leaf, dtype=optimizers.gradient_dtype(leaf))
-    if gradient.is_sparse:
-        return gradient.detach().to_dense()
-    return gradient.detach().clone() if gradient.requires_grad else gradient
+    for leaf, result in zip(leaves, results, strict=True):
+        leaf.grad = result

@@ -1,9 +1,8 @@
 """Decides which leaves of a backward pass are the same tensor on all ranks.
 
 A parameter is identified by its position among those that the function can read. Any other leaf is
-identified by its shape and its values, unless the process has an unused copy of that parameter. A
-plain tensor that is not equal on all ranks belongs to a part, as do the positions for which a
-function computes forces.
+identified by its shape and its values, unless the process has an unused copy of it. The leaves that
+a call creates never get here, because they belong to a part.
 """
 
 from __future__ import annotations
@@ -26,22 +25,16 @@ from hora.torch.divided import optimizers
 from hora.torch.divided.checks.fingerprints import fingerprints_of
 from hora.torch.objects import allgather_object
 from hora.torch.operations.checksums import checksum
+from hora.torch.operations.tensors import PLAIN_TYPES
 
 _NAME = "data_parallel.leaves"
 _RANK_OFFSET = 1e9  # exceeds every fingerprint of floating-point numbers
 
 
-class Match(NamedTuple):
-    """A leaf whose gradient needs an average."""
-
-    leaf: torch.Tensor
-    sparse_dim: int  # of the result; 0 if it is dense
-
-
 class _State(NamedTuple):
     """What one rank has for one leaf."""
 
-    kind: int = 0  # 0 without a gradient from this pass, else 1 + the gradient's sparse dimensions
+    has_gradient: bool = False  # from this pass
     checksum: int | None = None  # of the gradient, if DDP may have averaged it
 
 
@@ -57,11 +50,13 @@ class _Other(NamedTuple):
         return self[:2] == other[:2] and not abs(self.fingerprint - other.fingerprint) >= 1
 
 
-def match_leaves(readable: Sequence[torch.Tensor], reached: Sequence[torch.Tensor]) -> list[Match]:
+def match_leaves(
+    readable: Sequence[torch.Tensor], reached: Sequence[torch.Tensor]
+) -> list[torch.Tensor]:
     """Returns the leaves that any rank has reached, in the same order on all ranks. Collective.
 
     Raises:
-        MismatchError: A rank cannot find a parameter that another rank has reached.
+        MismatchError: A rank cannot find a leaf that another rank has reached.
     """
     reached_ids = set(map(id, reached))
     listed: list[torch.Tensor] = [
@@ -73,8 +68,9 @@ def match_leaves(readable: Sequence[torch.Tensor], reached: Sequence[torch.Tenso
     others = list(unlisted.values())
     states = tuple(tuple(_state_of(x, id(x) in reached_ids)) for x in (*listed, *others))
     layout = zlib.crc32(repr(list(map(_describe, listed))).encode())
-    unnamed = tuple(id(each) for each in others if isinstance(each, nn.Parameter))
-    twins = _with_unused_twins(unnamed, frozenset(map(id, listed))) if unnamed else frozenset()
+    named = frozenset(map(id, readable))
+    unnamed = tuple(id(each) for each in others if id(each) not in named)
+    twins = _with_unused_twins(unnamed, named) if unnamed else frozenset()
     described = tuple(
         (isinstance(x, nn.Parameter), _describe(x), _fingerprint(x) + _offset(id(x) in twins))
         for x in others
@@ -97,10 +93,10 @@ def match_leaves(readable: Sequence[torch.Tensor], reached: Sequence[torch.Tenso
         ]
         if len(found) == len(lists):
             groups.append((others[indices[position]], [each.state for each, _ in found]))
-        elif any(each.is_parameter and each.state.kind for each, _ in found):
+        elif any(each.state.has_gradient for each, _ in found):
             holders = [item for _, item in found]
             raise _unmatched(found[0][0], [i for i, x in enumerate(gathered) if x in holders])
-    return [Match(leaf, _sparse_dim(each)) for leaf, each in groups if _needs_average(each)]
+    return [leaf for leaf, each in groups if _needs_average(each)]
 
 
 def _state_of(leaf: torch.Tensor, is_reached: bool) -> _State:
@@ -109,7 +105,7 @@ def _state_of(leaf: torch.Tensor, is_reached: bool) -> _State:
         return _State()
     may_be_equal = distributed.is_available() and distributed.is_initialized()
     has_checksum = may_be_equal and not (gradient.is_sparse or gradient.requires_grad)
-    return _State(1 + gradient.sparse_dim(), checksum(gradient) if has_checksum else None)
+    return _State(True, checksum(gradient) if has_checksum else None)
 
 
 def _runs_of(states: Sequence[tuple[int | None, ...]]) -> tuple[tuple[object, int], ...]:
@@ -125,16 +121,23 @@ def _fingerprint(leaf: torch.Tensor) -> float:
 
 
 @functools.lru_cache(maxsize=64)  # the search is slow
-def _with_unused_twins(unnamed: tuple[int, ...], listed: frozenset[int]) -> frozenset[int]:
+def _with_unused_twins(unnamed: tuple[int, ...], named: frozenset[int]) -> frozenset[int]:
     """Returns the IDs among ``unnamed`` whose values another rank may take for those of a copy.
 
-    Constant tensors do not count, because most models have several equal ones.
+    The constant parameters of modules do not count, because most models have several equal ones.
     """
-    found = {id(x): x for x in gc.get_objects() if type(x) is nn.Parameter and x.requires_grad}
-    identified = {*unnamed, *listed, *optimizers.hooked_parameters()}
-    unused = {_key_of(each) for key, each in found.items() if key not in identified}
-    candidates = (found[key] for key in unnamed if key in found) if unused else ()
-    return frozenset(id(x) for x in candidates if _key_of(x) in unused and _varies(x))
+    objects = gc.get_objects()
+    found = {id(x): x for x in objects if type(x) in PLAIN_TYPES and x.requires_grad and x.is_leaf}
+    candidates = [found[key] for key in unnamed if key in found]
+    descriptions = set(map(_describe, candidates))
+    identified = {*unnamed, *named, *optimizers.hooked_parameters()}
+    others = (x for key, x in found.items() if key not in identified and not x.is_nested)
+    unused = {_key_of(each) for each in others if _describe(each) in descriptions}
+    if not (twins := [each for each in candidates if unused and _key_of(each) in unused]):
+        return frozenset()
+    modules = (vars(each) for each in objects if issubclass(type(each), nn.Module))
+    registered = {id(x) for each in modules for x in each.get("_parameters", {}).values()}
+    return frozenset(id(each) for each in twins if id(each) not in registered or _varies(each))
 
 
 def _key_of(parameter: torch.Tensor) -> tuple[str, int]:
@@ -149,7 +152,7 @@ def _varies(parameter: torch.Tensor) -> bool:
 
 
 def _offset(is_ambiguous: bool) -> float:
-    """Returns a term that keeps the fingerprint of an ambiguous parameter from matching."""
+    """Returns a term that keeps the fingerprint of an ambiguous leaf from matching."""
     return _RANK_OFFSET * runtime.rank() if is_ambiguous else 0.0
 
 
@@ -162,25 +165,21 @@ def _equal_items(lists: list[list[_Other]]) -> Iterator[list[int]]:
             for each, index in zip(remaining, indices, strict=True):
                 each.pop(index, None)
             yield indices
-        if not any(x.is_parameter for each in remaining for x in each.values()):
-            return  # the first list lacks the remaining items
 
 
 def _needs_average(states: Sequence[_State]) -> bool:
     is_equal = states[0].checksum is not None and len(set(states)) == 1
-    return not is_equal and any(each.kind for each in states)
-
-
-def _sparse_dim(states: Sequence[_State]) -> int:
-    return min(each.kind for each in states if each.kind) - 1
+    return not is_equal and any(each.has_gradient for each in states)
 
 
 def _unmatched(leaf: _Other, ranks: list[int]) -> MismatchError:
+    kind = "parameter" if leaf.is_parameter else "leaf tensor"
     return MismatchError(
-        f"data_parallel: backward() has reached a parameter ({leaf.description}) on "
+        f"data_parallel: backward() has reached a {kind} ({leaf.description}) on "
         f"{ranks_text(ranks)} that hora cannot find on the other ranks, so it cannot average the "
-        "gradient. Pass the module that holds the parameter as an argument of the divided call, "
-        "or write optimizer = hvd.wrap_optimizer(optimizer, model). If the parameter needs no "
-        "gradient, call requires_grad_(False) on it",
+        "gradient. Make it a parameter of a module, and pass that module as an argument of the "
+        "divided call, or write optimizer = hvd.wrap_optimizer(optimizer, model). If it needs no "
+        "gradient, call requires_grad_(False) on it. If only the function needs its gradient, "
+        "use x.detach().requires_grad_() there",
         ranks=ranks,
     )

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import nn
 from torch.autograd.graph import get_gradient_edge
 
+from hora import _core
+from hora.torch.divided import optimizers
 from hora.torch.divided.gradients.crossings import Crossing, Exit, Owner
 
 # The bits of a mask. Those above them stand for the crossings of the call, by their index.
@@ -29,83 +32,60 @@ def is_checkpoint(node: Any) -> bool:
 class Reach:
     """The graph of one call, up to its arguments and the results of earlier calls.
 
+    Call ``mask_of`` for all results before you read anything else.
+
     Attributes:
-        leaves: The tensors in which the gradients accumulate without passing a crossing.
         earlier: The crossings of earlier calls that the gradients reach.
-        has_others: The call has read a value with a gradient that is neither an argument nor a
-            parameter.
         has_checkpoint: A reentrant checkpoint hides a part of the graph until the backward pass.
     """
 
     def __init__(self, owner: Owner, first_node: int) -> None:
-        self.leaves: list[torch.Tensor] = []
         self.earlier: list[Crossing] = []
-        self.has_others = False
         self.has_checkpoint = False
         self._owner = owner
         self._first_node = first_node
-        self._masks: dict[Any, int] = {None: 0}
-        self._only_mask = 0
+        self._has_earlier_function = False
+        self._search = _core.GraphSearch(nn.Parameter, PARAMETER)
 
     def mask_of(self, tensors: Sequence[torch.Tensor]) -> int:
         """Returns what the gradients of these tensors reach. No node is visited twice."""
-        masks, result = self._masks, 0
+        result = 0
         for tensor in tensors:
             root = tensor.grad_fn or get_gradient_edge(tensor).node
-            stack: list[tuple[Any, Any]] = [(root, None)]
-            while stack:
-                node, edges = stack.pop()
-                if edges is not None:  # the nodes behind it are complete
-                    mask = masks[node]
-                    for each, _ in edges:
-                        mask |= masks[each]
-                    masks[node] = mask
-                elif node not in masks and (edges := self._visit(node)):
-                    stack.append((node, edges))
-                    for each, _ in edges:
-                        if each not in masks:
-                            stack.append((each, None))
-            result |= HAS_GRAD | masks[root]
+            result |= HAS_GRAD | self._search.mask_of(root, self._on_function)
         return result
 
-    def mask_of_only_result(self, tensors: Sequence[torch.Tensor]) -> int:
-        """Like ``mask_of``, in half the time. The call has no crossing and no other result."""
-        masks = self._masks
-        if len(masks) > 1:  # the ranks have classified the result again
-            return self._only_mask
-        nodes = [each.grad_fn or get_gradient_edge(each).node for each in tensors]
-        for node in nodes:
-            if node not in masks:
-                for each, _ in self._visit(node):
-                    nodes.append(each)
-        self._only_mask = HAS_GRAD | max(masks.values())
-        return self._only_mask
+    @cached_property
+    def leaves(self) -> list[torch.Tensor]:
+        """The leaves from before the call that the gradients reach without passing a crossing."""
+        return self.without_new(self._search.leaves)
+
+    @property
+    def has_others(self) -> bool:
+        """Whether the call has read a value with a gradient that is no argument or parameter."""
+        search = self._search
+        if self.earlier or self._has_earlier_function or search.first_number < self._first_node:
+            return True
+        return search.has_plain_leaf and not all(isinstance(x, nn.Parameter) for x in self.leaves)
+
+    def without_new(self, leaves: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Omits the leaves that the call has created, which belong to this rank's part."""
+        assert self._owner.new_tensors is not None
+        new = self._owner.new_tensors.select(optimizers.unhooked(leaves))
+        return [each for each in leaves if id(each) not in new] if new else leaves
 
     def nodes_of_type(self, name: str) -> list[Any]:
         """Returns the visited nodes of one type that the call has created."""
-        found = [each for each in self._masks if type(each).__name__ == name]
+        found = [each for each in self._search.nodes() if type(each).__name__ == name]
         return [each for each in found if each._sequence_nr() >= self._first_node]
 
-    def _visit(self, node: Any) -> Any:
-        """Sets the node's own bits, and returns the edges to follow."""
-        edges = node.next_functions
-        self._masks[node] = 0
-        if not edges:
-            leaf = getattr(node, "variable", None)
-            if leaf is not None and leaf.numel():
-                self.leaves.append(leaf)
-                if isinstance(leaf, nn.Parameter):
-                    self._masks[node] = PARAMETER
-                else:
-                    self.has_others = True
-            return ()
+    def _on_function(self, node: Any) -> tuple[int, bool]:
+        """Returns the bits of a Python function's node, and whether to follow its edges."""
         if (crossing := getattr(node, "crossing", None)) is None:
-            self.has_others = self.has_others or node._sequence_nr() < self._first_node
-            self.has_checkpoint = self.has_checkpoint or is_checkpoint(node)
-            return edges
+            self._has_earlier_function |= node._sequence_nr() < self._first_node
+            self.has_checkpoint |= is_checkpoint(node)
+            return 0, True
         if crossing.owner is not self._owner:
             self.earlier.append(crossing)
-            self.has_others = True
-            return ()
-        self._masks[node] = bit_of(crossing)
-        return edges if isinstance(crossing, Exit) else ()
+            return 0, False
+        return bit_of(crossing), isinstance(crossing, Exit)

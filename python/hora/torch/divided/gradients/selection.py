@@ -25,11 +25,12 @@ def select_rows(
 
     The tensors inside ``Samples`` count as values that all ranks read.
     """
-    inner = {
-        leaf.path: [each for each in flatten(list(leaf.value)) if needs_grad(each[1])]
+    items = {
+        leaf.path: list(flatten(list(leaf.value)))
         for leaf in leaves
         if isinstance(leaf.value, Samples) and torch.is_grad_enabled()
     }
+    inner = {path: [x for x in found if needs_grad(x[1])] for path, found in items.items()}
     sources = [leaf for leaf in leaves if needs_grad(leaf.value)]
     sources += [Leaf(x + y, value, None) for x, found in inner.items() for y, value in found]
     own = _with_gradients(sources, division, owner, ties) if sources else {}
@@ -43,6 +44,9 @@ def select_rows(
                 own[leaf.path] = _rows_of(whole, leaf.dim, division)
         elif leaf.path not in own and (found or leaf.dim is not None):
             own[leaf.path] = whole if leaf.dim is None else _rows_of(whole, leaf.dim, division)
+    assert owner.new_tensors is not None
+    owner.new_tensors.add(own.values())  # the rows of a field are older than the call
+    owner.new_tensors.add(x for found in items.values() for _, x in found if not needs_grad(x))
     return own
 
 

@@ -35,9 +35,6 @@ class Ties:
         self._crossings.append((crossing, token))
         self.total_sources.append(sources)
 
-    def __len__(self) -> int:
-        return len(self._crossings)
-
     def encode(self, masks: Sequence[int]) -> list[float]:
         """Returns numbers that represent the masks of the results, followed by those of totals."""
         return [(x >> shift) % (1 << _BITS_PER_NUMBER) for x in masks for shift in self._shifts()]

@@ -196,9 +196,7 @@ class Join:
 
     def _encode_masks(self) -> list[float]:
         groups = [*(each.sources for each in self._outputs.results), *self._ties.total_sources]
-        is_only = not self._ties and sum(map(bool, groups)) <= 1
-        mask_of = self._reach.mask_of_only_result if is_only else self._reach.mask_of
-        return self._ties.encode([mask_of(each) if each else 0 for each in groups])
+        return self._ties.encode(list(map(self._reach.mask_of, groups)))
 
     def _attach(
         self,

@@ -23,7 +23,7 @@ from hora.torch.elastic.state.random_state import get_random_state, set_random_s
 from hora.torch.elastic.state.shards import Shards
 from hora.torch.operations.broadcasts import broadcast_
 from hora.torch.operations.devices import receiving_gpu
-from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
+from hora.torch.operations.tensors import gradient_dtype
 
 Extra = dict[str, Any]
 # Calls a function on the root rank and returns its result on all ranks of the process set.

@@ -10,12 +10,10 @@ import torch
 from torch.nn.parameter import is_lazy
 from torch.utils.hooks import RemovableHandle
 
-from hora.errors import MismatchError
 from hora.process_sets import ProcessSet
+from hora.torch.operations.averages import Averages, Like
 from hora.torch.operations.tensors import has_aliases
 from hora.torch.optimizer.reducer import carried_gradients
-from hora.torch.optimizer.reducer.memory_shortage import placeholder
-from hora.torch.optimizer.reducer.parameter_state import gradient_dtype
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.replica_check import allreduce_max
 
@@ -117,33 +115,30 @@ def average_gradients(
     names = sorted(parameters)
     prefix = f"{reducer.prefix}{kind} gradients"
     own = [gradients.get(parameters[name]) for name in names]
-    dimensions = [-1 if each is None else each.sparse_dim() for each in own]  # 0 if dense
-    sparse_dims = dict(zip(names, allreduce_max(dimensions, process_set, prefix), strict=True))
-    used = {name: each for name, each in zip(names, own, strict=True) if sparse_dims[name] >= 0}
+    are_used = allreduce_max([each is not None for each in own], process_set, prefix)
+    used = [parameters[name] for name in compress(names, are_used)]
     if not used:
         return []
+    weight = reducer.weight if weight is None else weight
     try:
-        operands = {name: _operand(parameters[name], each) for name, each in used.items()}
+        averages = Averages(
+            prefix,
+            process_set,
+            list(map(_with_own_memory, compress(own, are_used))),
+            list(map(Like.of_gradient, used)),
+            None if weight is None else [weight] * len(used),
+            factor=1.0 if is_carried else None,
+            in_place=True,
+        )
     except torch.cuda.OutOfMemoryError as error:
         reducer.shortage.record(error)
-        operands = {name: placeholder() for name in used}
-    named = ((f"{prefix}.{name}", operand) for name, operand in operands.items())
-    try:
-        reducer.start_combining(named, weight, exact=True, is_carried=is_carried)()
-    except MismatchError:
-        reducer.shortage.raise_if_on_any_rank(reducer.prefix, has_mismatch=True)
-        raise
+    # No operation has started, so the ranks need no placeholders to agree on a shortage.
+    reducer.shortage.is_suspected |= any(each.is_cuda for each in used)
     reducer.shortage.raise_if_on_any_rank(reducer.prefix, has_mismatch=False)
-    return [
-        (parameters[name], mean.to_sparse(sparse_dims[name]) if sparse_dims[name] else mean)
-        for name, mean in operands.items()
-    ]
+    means = zip(used, averages.wait(), strict=True)
+    return [(parameter, mean) for parameter, mean in means if mean is not None]
 
 
-def _operand(parameter: torch.Tensor, gradient: torch.Tensor | None) -> torch.Tensor:
-    """Returns a dense tensor with its own memory."""
-    if gradient is None:
-        return torch.zeros_like(parameter, dtype=gradient_dtype(parameter))
-    if gradient.is_sparse:
-        return gradient.to_dense()
-    return gradient.clone() if has_aliases(gradient) else gradient
+def _with_own_memory(gradient: torch.Tensor | None) -> torch.Tensor | None:
+    is_shared = gradient is not None and not gradient.is_sparse and has_aliases(gradient)
+    return gradient.clone() if gradient is not None and is_shared else gradient

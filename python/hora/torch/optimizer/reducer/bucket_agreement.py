@@ -6,28 +6,20 @@ import math
 import sys
 from typing import NamedTuple
 
-import torch
 from torch.nn.parameter import UninitializedParameter
 
 from hora.core.ops import reset_count
 from hora.process_sets import ProcessSet
 from hora.torch.objects import allgather_object
+from hora.torch.operations.tensors import gradient_dtype
 from hora.torch.optimizer.reducer.buckets import Readiness, Usage, form_buckets
-from hora.torch.optimizer.reducer.parameter_state import (
-    GradientGroup,
-    ParameterState,
-    gradient_dtype,
-)
+from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState
 from hora.torch.optimizer.reducer.reductions import Reductions
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.usage_errors import different_trainable_error
 from hora.torch.optimizer.replica_check import allreduce_max, digest_of
 
 _NO_POSITION = -1
-
-# For each GPU parameter with a gradient to reduce: its index and revision, whether it is trainable,
-# and its dtype and size.
-_Signature = list[tuple[int, int, bool, torch.dtype, int]]
 
 
 class _Layout(NamedTuple):
@@ -36,10 +28,10 @@ class _Layout(NamedTuple):
     buckets: list[list[ParameterState]]
     positions: dict[ParameterState, int]  # in the order in which the gradients became ready
     unused: frozenset[int]  # the indices of the members without a position
-    signature: _Signature
+    signature: bytes  # see GradientRecords::GpuSignature
 
 
-_NO_LAYOUT = _Layout([], {}, frozenset(), [])
+_NO_LAYOUT = _Layout([], {}, frozenset(), b"")
 
 
 class BucketAgreement:
@@ -151,7 +143,7 @@ class BucketAgreement:
             self._reductions.start_remaining(omitted=disputed)
             raise different_trainable_error(min(disputed), names_by_rank)
 
-    def _signature(self) -> _Signature:
+    def _signature(self) -> bytes:
         grouped = sorted(state.index for group in self._parameters.groups for state in group.states)
         return self._parameters.records.gpu_signature(grouped, UninitializedParameter)
 

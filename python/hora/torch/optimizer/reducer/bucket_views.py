@@ -9,7 +9,8 @@ import torch
 
 from hora.process_sets import ProcessSet
 from hora.torch.operations.symmetric_memory import symmetric_empty
-from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
+from hora.torch.operations.tensors import gradient_dtype
+from hora.torch.optimizer.reducer.parameter_state import ParameterState
 
 _ALIGNMENT_BYTES = 64  # a cache line, so that two ranks never write to the same line
 

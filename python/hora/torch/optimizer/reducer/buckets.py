@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 import torch
 
-from hora.torch.optimizer.reducer.parameter_state import ParameterState, gradient_dtype
+from hora.torch.operations.tensors import gradient_dtype
+from hora.torch.optimizer.reducer.parameter_state import ParameterState
 
 DEFAULT_BUCKET_CAP_MB = 25  # as in DistributedDataParallel
 

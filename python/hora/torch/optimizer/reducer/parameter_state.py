@@ -12,6 +12,7 @@ from torch.nn.parameter import is_lazy
 
 from hora._core import Overlap
 from hora.errors import UsageError
+from hora.torch.operations.tensors import gradient_dtype
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 
 
@@ -159,11 +160,6 @@ def in_memory_order(gradient: torch.Tensor) -> torch.Tensor:
         return gradient
     view = gradient.movedim(1, -1).unsqueeze(-1)  # as ``Layouts`` in tensor_access.h explains
     return view if view.is_contiguous() else gradient
-
-
-def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
-    """Returns the dtype of a parameter's gradient, which ``grad_dtype`` can override."""
-    return getattr(parameter, "grad_dtype", None) or parameter.dtype
 
 
 def gradient_dtypes(parameters: Sequence[torch.Tensor]) -> set[torch.dtype]:

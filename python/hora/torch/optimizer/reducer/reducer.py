@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import chain
 from typing import Any
 
 import torch
@@ -36,6 +35,7 @@ from hora.torch.optimizer.reducer.phase import (
     StepPhase,
 )
 from hora.torch.optimizer.reducer.reductions import Reductions
+from hora.torch.optimizer.reducer.sparse_layouts import agree_on_layouts
 from hora.torch.optimizer.reducer.step_guard import StepGuard
 from hora.torch.optimizer.reducer.tracked_parameters import (
     HookSettings,
@@ -199,11 +199,11 @@ class GradientReducer:
         With ``set_id``, only the reducers of that process set count.
         """
         active = (
-            each.parameters
+            each.ids
             for each in TrackedParameters.instances
             if not each.is_suspended and set_id in (None, each.set_id)
         )
-        return set(map(id, chain.from_iterable(active)))
+        return set().union(*active)
 
     @property
     def set_id(self) -> int:
@@ -682,6 +682,7 @@ class GradientReducer:
         states = self._tracked.states
         combined = self._voter.exchange_parameters()
         self._reductions.apply_vote(combined, self._overlap.is_in_place)
+        agree_on_layouts(self._tracked, combined, self._encoding.process_set)
         repeated = combined.stale - {WHOLE_STEP}
         if repeated and self._overlap.count_repetition(states[min(repeated)].name):
             self._tracked.update_routes(states)
@@ -890,15 +891,10 @@ class GradientReducer:
         tensors: Iterable[tuple[str, torch.Tensor]],
         weight: float | None = None,
         exact: bool = False,
-        *,
-        is_carried: bool = False,
     ) -> Callable[[], None]:
-        """Starts ``combine`` and returns a function that waits.
-
-        ``exact`` disables compression. With ``is_carried``, the tensors count despite the weight 0.
-        """
+        """Starts ``combine`` and returns a function that waits. ``exact`` disables compression."""
         self.assign_names()
-        return self._reductions.start_tensors(tensors, weight, exact, is_carried)
+        return self._reductions.start_tensors(tensors, weight, exact)
 
     def completes(self, group: GradientGroup) -> bool:
         """Counts one more ready gradient and returns whether the group is complete."""

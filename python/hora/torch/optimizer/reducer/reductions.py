@@ -215,13 +215,11 @@ class Reductions:
         tensors: Iterable[tuple[str, torch.Tensor]],
         weight: float | None,
         exact: bool,
-        is_carried: bool,
     ) -> Callable[[], None]:
         """Starts to reduce other tensors like gradients, and returns a function that waits."""
         parameters = self._parameters
         weight = self.weight if weight is None else weight
-        multiplier = 1.0 if is_carried else weight
-        factor, weight = self._factor.factor_of_tensors(parameters.prefix, weight, multiplier)
+        factor, weight = self._factor.factor_of_tensors(parameters.prefix, weight)
         if exact:
             plain = GradientEncoding(self._encoding.op_options)
             return start_each(tensors, lambda _: plain, factor, weight=weight)

@@ -55,6 +55,7 @@ class TrackedParameters:
         prefix: The prefix of the operation names; empty until ``set_prefix``.
         settings: ``configure`` applies changes to them.
         parameters: The parameter of each of the ``states``, and likewise ``names``.
+        ids: The ``id`` of each parameter.
         groups: The groups that the script or a strategy has declared.
         buckets: The groups of the other GPU parameters, on which the ranks have agreed.
         without_view: The parameters whose gradient view is not allocated yet.
@@ -80,6 +81,7 @@ class TrackedParameters:
         self.states: list[ParameterState] = []
         self.parameters: list[torch.Tensor] = []
         self.names: list[str] = []
+        self.ids: set[int] = set()
         self.groups: list[GradientGroup] = []
         self.buckets: list[GradientGroup] = []
         self._may_all_be_direct = True
@@ -138,6 +140,7 @@ class TrackedParameters:
         self.states.append(state)
         self.parameters.append(parameter)
         self.names.append(name)
+        self.ids.add(id(parameter))
         self._may_all_be_direct &= is_direct
         self._register_parameter(state)
         self._without_hook.append(state)
@@ -151,6 +154,7 @@ class TrackedParameters:
             self._without_hook.append(state)
         state.encoding = self._encoding.for_parameter(state.name, parameter)
         state.parameter = self.parameters[state.index] = parameter
+        self.ids = set(map(id, self.parameters))
         state.view = None
         self._register_parameter(state)
         if self.settings.has_views and state not in self.without_view:

@@ -15,6 +15,7 @@ from hora.torch.optimizer.reducer.gradient_memory import gradient_checksum
 from hora.torch.optimizer.reducer.kept_results import KeptResults
 from hora.torch.optimizer.reducer.overlap import OverlapPolicy
 from hora.torch.optimizer.reducer.reductions import Reductions
+from hora.torch.optimizer.reducer.sparse_layouts import sparse_gradients
 from hora.torch.optimizer.reducer.tracked_parameters import TrackedParameters
 from hora.torch.optimizer.reducer.votes import (
     WHOLE_STEP,
@@ -113,13 +114,17 @@ class Voter:
         is_ignored = (
             self._parameters.contract.leaves_unused_none and self._reductions.multiplier == 0
         )
+        present = frozenset(self._parameters.records.present())
+        sparse_dims = sparse_gradients(self._parameters)
         own = ParameterVote(
-            with_gradient=frozenset(() if is_ignored else self._parameters.records.present()),
+            with_gradient=frozenset() if is_ignored else present,
             sent=self._reductions.sent(),
             gathered=self._reductions.gathered(),
             stale=frozenset(self._stale),
             kept=results.kept,
             discarded=results.discarded,
+            sparse=frozenset(sparse_dims),
+            not_in_rows=present.difference(i for i, dims in sparse_dims.items() if dims == 1),
         )
         return ParameterVote.decode(self._start_on_parameters(own, order).wait(), order)
 
@@ -166,14 +171,13 @@ class Voter:
 
     def _is_irregular(self) -> bool:
         parameters = self._parameters
-        frozen = set(parameters.records.frozen())
-        if frozen or parameters.contract.leaves_unused_none:
-            present = parameters.records.present()
-            if frozen and not frozen.isdisjoint(present + parameters.sender.sent()):
-                return True
-            is_any_missing = len(frozen) + len(present) < len(parameters.states)
-            if is_any_missing and parameters.contract.leaves_unused_none:
-                return True
+        counts = parameters.records.count()
+        if counts.sparse or counts.of_frozen:
+            return True
+        if counts.missing and parameters.contract.leaves_unused_none:
+            return True
+        if (frozen := counts.frozen) and not set(frozen).isdisjoint(parameters.sender.sent()):
+            return True
         is_sent = parameters.sender.is_sent
         return any(
             len({is_sent(state.index) for state in group.states if state.can_train}) > 1

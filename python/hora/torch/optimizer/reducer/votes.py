@@ -37,7 +37,7 @@ class Vote(NamedTuple):
 
     place: Place = Place.STEP
     may_send_copies: bool = False  # the hooks send copies of CPU gradients
-    is_irregular: bool = False  # requires_grad does not tell which gradients take part
+    is_irregular: bool = False  # requires_grad does not tell which gradients take part, and how
     is_stale: bool = False  # a copy in flight is not what the rank would send now
     is_kept: bool = False  # the script has not discarded all results of the last reduction
     may_be_discarded: bool = False  # it may have discarded one of them
@@ -136,6 +136,8 @@ class ParameterVote(NamedTuple):
     stale: frozenset[int] = frozenset()
     kept: frozenset[int] = frozenset()  # still holds the result of the last reduction
     discarded: frozenset[int] = frozenset()  # the script has discarded that result
+    sparse: frozenset[int] = frozenset()
+    not_in_rows: frozenset[int] = frozenset()  # dense, or sparse in more than one dimension
 
     def encode(self, order: list[int]) -> bytes:
         """Returns one byte per parameter, with one bit per field."""

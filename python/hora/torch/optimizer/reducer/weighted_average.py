@@ -178,13 +178,13 @@ class WeightFactor:
         return 1.0 if weight == 0 and carries_any(self._parameters.parameters) else weight
 
     def factor_of_tensors(
-        self, prefix: str, weight: float | None, multiplier: float | None
+        self, prefix: str, weight: float | None
     ) -> tuple[float | None, float | None]:
         """Returns the ``factor`` and ``weight`` of ``start_each``. May wait for peers."""
         if not self._needs_normalization():
-            return multiplier, weight
+            return weight, weight
         mean = None if weight is None else MeanWeight(prefix, weight, self._op_options)
-        return self._normalize(multiplier, mean), None
+        return self._normalize(weight, mean), None
 
     def step_factor(self, prefix: str, weight: float | None) -> float | None:
         """Returns the multiplier until ``end_step``, or None if unweighted. May wait for peers."""
