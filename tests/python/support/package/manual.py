@@ -19,6 +19,7 @@ _NEEDS = {
     "L.Trainer(": "lightning",
     "hora.ray": "cluster",
     "hora.spark": "cluster",
+    '"gpu_random"': "",  # the recipe for checkpoints also runs without a GPU
     "torch.cuda": "gpu",
     "= hvd.set_device": "gpu",
     "hora.run(": "job",
