@@ -87,3 +87,9 @@ def is_in_jit_trace() -> bool:
     """Returns whether ``torch.jit.trace`` is running, which includes its check of the trace."""
     frames = traceback.walk_stack(sys._getframe())
     return any(frame.f_globals.get("__name__") == "torch.jit._trace" for frame, _ in frames)
+
+
+def is_in_compiled_call() -> bool:
+    """Returns whether a result of ``torch.compile`` is running, which includes its guards."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_globals.get("__name__") == "torch._dynamo.eval_frame" for frame, _ in frames)

@@ -11,7 +11,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, TypeVar, cast
 
 import torch
@@ -67,6 +67,19 @@ def never_compile_methods(*classes: type) -> None:
     for member in members:
         if inspect.isfunction(member) and member not in getters:
             never_compile(member)
+
+
+def has_compiled_code() -> bool:
+    """Returns whether the process has called ``torch.compile``, even without running the result."""
+    backends = getattr(sys.modules.get("torch._dynamo.eval_frame"), "cached_backends", {})
+    return any(map(callable, backends.values()))  # torch.compiler.disable adds None
+
+
+def running_eagerly() -> AbstractContextManager[Any]:
+    """Returns a context in which the results of ``torch.compile`` run their original code."""
+    if "torch._dynamo" not in sys.modules:
+        return nullcontext()
+    return cast("AbstractContextManager[Any]", torch.compiler.set_stance("force_eager"))
 
 
 @contextmanager

@@ -166,6 +166,7 @@ NAMES = {
         "torch._C": "_cuda_hasPrimaryContext _storage_Use_Count",
         "torch._dynamo.OptimizedModule()": "_orig_mod",
         "torch._dynamo.callback_handler": "register_start_callback remove_start_callback",
+        "torch._dynamo.eval_frame": "cached_backends",
         "torch._C._dynamo.eval_frame": "get_eval_frame_callback",
         "torch.distributed.rendezvous": "_rendezvous_handlers",
         "torch.Tensor()": "_in_backward_optimizers",

@@ -28,9 +28,13 @@ from hora.torch.divided.checks.equal_values import late_checks
 from hora.torch.divided.checks.lazy_layers import broadcast_on_first_use
 from hora.torch.divided.checks.masked_batch_norm import reject_batch_norm
 from hora.torch.divided.checks.model_state import ModelState
-from hora.torch.divided.checks.sequence_layers import SequenceLayers
 from hora.torch.divided.checks.statistics import Statistics
-from hora.torch.divided.checks.whole_lists import Guard, explain_type_error, release_all
+from hora.torch.divided.checks.whole_lists import (
+    Guard,
+    check_lengths,
+    explain_type_error,
+    release_all,
+)
 from hora.torch.divided.generators import OwnGenerators, given_generators
 from hora.torch.divided.gradients.backward import watch_backward_passes
 from hora.torch.divided.gradients.crossings import Exit, Owner
@@ -39,12 +43,13 @@ from hora.torch.divided.gradients.selection import select_rows
 from hora.torch.divided.gradients.ties import Ties
 from hora.torch.divided.history import History
 from hora.torch.divided.observer import Observer, PieceArguments
-from hora.torch.divided.options import UNSTATED_DIMS, Options, Signature
+from hora.torch.divided.options import Options, Signature
 from hora.torch.divided.results.exchange import Checks, Join, Usage
 from hora.torch.divided.results.outputs import Outputs
 from hora.torch.divided.results.results import Context, version_of
 from hora.torch.divided.results.small_batches import small_batches
 from hora.torch.divided.scope import Span, enclosing_span, next_node_number, this_thread
+from hora.torch.divided.suspicions import Inputs, Suspicions
 from hora.torch.divided.tracing import is_recorded, reject_capture
 from hora.torch.divided.unjoined import PendingTotal
 from hora.torch.parts.containers import Path
@@ -74,7 +79,6 @@ class _Entered(NamedTuple):
     division: Division
     checks: Checks
     guards: dict[Path, Guard]
-    layers: SequenceLayers
 
 
 class _Left(NamedTuple):
@@ -128,6 +132,7 @@ class Call:
         self._totals: list[tuple[Any, int | None]] = []
         self._generators: OwnGenerators | None = None
         self._used_generators = 0
+        self._suspicions: Suspicions | None = None
         self._speeds: Speeds | None = None
         self._speed_report = NO_REPORT
         self._has_reported = False  # the ranks have exchanged their reports
@@ -154,14 +159,14 @@ class Call:
         comparisons = Comparisons(function.name, state, self._owner.number)
         checks = Checks(state, comparisons, Statistics(function.name, state.inventory))
         guards = arguments.guard_lists(division.part.total, function.history)
-        layers = SequenceLayers()
-        self._entered = _Entered(arguments, division, checks, guards, layers)
+        self._entered = _Entered(arguments, division, checks, guards)
         self.span = self.span._replace(has_rows=bool(division.part.size))
         own = select_rows(arguments.leaves, division, self._owner, self._ties)
         pieces = list(arguments.pieces(arguments.leaves, division, own | guards))
         self._inside.callback(release_all, guards.values())
-        if function.options.in_dims is UNSTATED_DIMS and not function.history.has_checked_layers:
-            layers.watch(state.models, [each.size for each in division.pieces], self._inside)
+        inputs = Inputs(arguments, division, own, state.models)
+        suspicions = Suspicions(function, function.original, inputs, self._inside)
+        self._suspicions = suspicions
         if function.options.mask is not None:
             reject_batch_norm(state, self._inside)
         if self._ranks > 1:
@@ -169,11 +174,11 @@ class Call:
             broadcast_on_first_use(state.inventory, self._inside)
             checks.statistics.prepare()
             if self.observer is not None:
-                return self.observer.pieces(arguments, division, pieces)
+                return suspicions.watch(self.observer.pieces(arguments, division, pieces))
             given = given_generators(arguments.leaves, function.options.in_dims)
             self._generators = OwnGenerators(self._rank, given)
             self._inside.callback(self._restore_generators)
-        return pieces
+        return suspicions.watch(pieces)
 
     @never_compile
     def explain(self, error: TypeError) -> None:
@@ -187,7 +192,8 @@ class Call:
         if self._failure is not None:  # the function has caught it
             raise self._failure
         assert self._entered is not None
-        arguments, division, checks, guards, _ = self._entered
+        arguments, division, checks, guards = self._entered
+        check_lengths(guards.values())
         release_all(guards.values())
         options, history = self._function.options, self._function.history
         returned = Outputs(outputs, options.out_dims, self._with_totals)
@@ -205,15 +211,13 @@ class Call:
     @never_compile
     def join(self) -> Any:
         """Returns the result of the whole batch. Collective."""
-        assert self._entered is not None and self._left is not None
-        layers = self._entered.layers
+        assert self._suspicions is not None and self._left is not None
         outputs, join = self._left
         try:
             exchanged = join.exchange(
-                Usage(self._used_generators, *self._speed_report, bool(layers.finding))
+                Usage(self._used_generators, *self._speed_report, self._suspicions.flags)
             )
-            layers.check(exchanged.usage.has_divided_time)
-            self._function.history.has_checked_layers = True
+            self._suspicions.check(exchanged.usage.suspicions)
             if self._generators is not None:
                 self._generators.advance(set(map(int, exchanged.usage.generators)))
             if self._speeds is not None:
@@ -376,5 +380,5 @@ class Call:
     def _release(self) -> None:
         """Drops the references to tensors, because the nodes of the totals refer to this object."""
         self._owner.end_call()
-        self._entered = self._left = self._failure = self._generators = None
+        self._entered = self._left = self._failure = self._generators = self._suspicions = None
         self._ties, self._totals = Ties(), []

@@ -124,8 +124,9 @@ def data_parallel(
     Lists, tuples, mappings, namedtuples and dataclasses are containers, whose tensors and NumPy
     arrays are divided and joined. A result that cannot be joined, such as a cache, a tensor
     without the rows of its part or a loss that differs between the ranks, raises when the script
-    uses it. Every rank gets a list of numbers or strings whole. If it has more than four items, and
-    has had one per row in every call, reading it raises: pass ``Samples``, or None in ``in_dims``.
+    uses it. Every rank gets a list without arrays whole. If it has had one item per row in every
+    call, pairing it with the rows raises, as does any reading of more than four numbers or strings:
+    pass ``Samples``, or None in ``in_dims``.
 
     Args:
         function: A module, or any other callable.
@@ -133,7 +134,7 @@ def data_parallel(
             A tuple has one item for each positional parameter. A dict has items for the names of
             parameters, keys or fields, and all others have the dimension 0. Both may be nested.
             Unless it is stated, the first call raises if it divides the time of a recurrent or
-            attention layer.
+            attention layer. If sizes coincide, that call runs the function again up to the layer.
         out_dims: The same for the results. A result with None must be equal on all ranks.
         mask: The name of the argument that is nonzero for real positions, or a function of the
             arguments that returns such a mask of shape ``[rows, positions]`` or the rows' lengths.

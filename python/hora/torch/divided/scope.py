@@ -35,6 +35,9 @@ class RunningCall(Protocol):
     def count_collective(self) -> None:
         """Records that the result of ``next_collective`` has completed on all ranks."""
 
+    def total(self, call: str, value: Any, count: Any) -> Any:
+        """Returns the result of ``batch_mean`` or ``batch_sum`` for one value."""
+
 
 class Span(NamedTuple):
     """The nodes of one call, by their sequence numbers."""

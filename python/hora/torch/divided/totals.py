@@ -52,7 +52,7 @@ def batch_sum(value: Value) -> Value:
 
 def _combine(name: str, value: Any, count: Any) -> Any:
     call = running_call()
-    if isinstance(call, Call):
+    if call is not None:
         leaves = [(path, each) for path, each in flatten(value) if each is not None]
         return replace(value, [(path, call.total(name, each, count)) for path, each in leaves])
     if enclosing_span() is not None:

@@ -7,12 +7,14 @@ import ctypes
 import math
 import os
 import pickle
+import random
 import re
 import warnings
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
+import hora.torch as hvd_api
 import numpy
 import pytest
 import torch
@@ -26,6 +28,10 @@ pytestmark = [
     pytest.mark.depends_on_size,
     pytest.mark.torch_version,
 ]
+
+traces_subclasses = pytest.mark.skipif(
+    torch.__version__ < "2.13", reason="Dynamo traces only some methods of a subclass of list"
+)
 
 LENGTHS = [7, 6, 5, 5, 3, 2, 1]
 NAMES = [f"data/{each}.png" for each in "abcdefg"]
@@ -129,6 +135,139 @@ def test_list_that_follows_the_number_of_rows_raises_once_it_is_long(hvd):
         call(torch.ones(5), LENGTHS[:5], reads=True)
 
 
+ITEMS = {
+    "spans": (lambda i: (i % 3, 3 + i % 4), lambda row, x: row[x[0] : x[1]].sum()),
+    "labels": (lambda i: [i % 7, 2, 5][: 1 + i % 3], lambda row, x: row[x].sum()),
+    "dicts": (lambda i: {"scale": i, "id": str(i)}, lambda row, x: row[0] * x["scale"]),
+    "paths": (lambda i: Path(f"{i % 7}.png"), lambda row, x: row[int(x.stem)]),
+}
+PAIRINGS = {
+    "zip": partial(zip, strict=False),
+    "items first": lambda rows, items: ((y, x) for x, y in zip(items, rows, strict=False)),
+    "index": lambda rows, items: ((x, items[i]) for i, x in enumerate(rows)),
+    "slice": lambda rows, items: zip(rows, items[: len(rows)], strict=True),
+}
+
+
+@pytest.mark.parametrize("pairing", PAIRINGS)
+@pytest.mark.parametrize("kind", [*ITEMS, "short"])
+def test_pairing_the_rows_with_other_lists_raises_and_samples_is_exact(hvd, kind, pairing):
+    def function(rows, batch):
+        return torch.stack([read(*each) for each in PAIRINGS[pairing](rows, batch["items"])])
+
+    torch.compiler.reset()
+    item, read = ITEMS.get(kind, (int, lambda row, x: row[x]))
+    rows = torch.randn(4 if kind == "short" else 9, 7)
+    call, items = hvd.data_parallel(function), list(map(item, range(len(rows))))
+    for container in list, tuple:
+        with pytest.raises(hvd.UsageError, match=r"first \d items .*Samples\(batch\['items'\]\)"):
+            call(rows, {"items": container(items)})
+    assert torch.equal(call(rows, {"items": hvd.Samples(items)}), function(rows, {"items": items}))
+
+
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("width", [9, 400])
+def test_pairing_the_rows_with_a_list_is_exact_or_raises_with_mask(hvd, width):
+    def function(mask, spans):
+        return torch.stack([x.sum() * y[0] for x, y in zip(mask, spans, strict=False)])
+
+    mask = torch.arange(width) < torch.tensor([2, 5, width, 3, 4, 1])[:, None]
+    spans = [(each, 9) for each in range(6)]
+    is_whole = hvd.size() == 1 and width == 9
+    with nullcontext() if is_whole else pytest.raises(hvd.UsageError, match="Samples"):
+        found = hvd.data_parallel(function, mask="mask")(mask, spans)
+        assert torch.equal(found, function(mask, spans))
+
+
+def test_constant_whose_first_items_are_read_gets_one_trial(hvd):
+    def function(rows, box):
+        sizes.append(len(rows))
+        return rows + sum(box[each][0] for each in range(2))
+
+    torch.compiler.reset()
+    sizes, rows, box = [], torch.randn(2 * hvd.size()), [(3, 4)] * 2 * hvd.size()
+    call = hvd.data_parallel(function)
+    assert all(torch.equal(call(rows, box), rows + 6) for _ in range(3))
+    assert sizes == [2, 3, 2, 2]
+
+
+def test_unconfirmed_pairing_raises_unless_in_dims_has_none(hvd):
+    def function(rows, box):
+        return rows.view(-1, 2).flatten() + box[0][0] + box[1][0]  # it fails with a further row
+
+    torch.compiler.reset()
+    rows, box = torch.randn(2 * hvd.size()), [(3, 4)] * 2 * hvd.size()
+    with pytest.raises(hvd.UsageError, match="give it the item None in in_dims"):
+        hvd.data_parallel(function)(rows, box)
+    found = hvd.data_parallel(function, in_dims={"box": None})(rows, box)
+    assert torch.equal(found, function(rows, box))
+
+
+def test_watched_list_can_be_changed_copied_and_returned(hvd):
+    def function(rows, log, size):
+        assert size == copy.deepcopy(size) == pickle.loads(pickle.dumps(size)) == moved(size)
+        log.append(size[-1])
+        return rows.expand(size)[: len(rows)], size
+
+    log, rows = ["a", "b"], torch.ones(2, 1)
+    call = hvd.data_parallel(function, out_dims=(0, None))
+    found, size = call(rows, log, (2, 3))
+    assert found.shape == (2, 3) and size == (2, 3) and log == ["a", "b", 3]
+
+
+@pytest.mark.once
+@traces_subclasses
+@pytest.mark.parametrize("container", [list, tuple])
+@pytest.mark.parametrize(
+    ("kind", "prepare"), [("spans", dict), ("dicts", dict), ("names", dict), ("names", moved)]
+)
+def test_compiled_function_passes_a_list_on_without_recompiling(hvd, kind, container, prepare):
+    def function(batch):
+        kept = {key: x for key, x in prepare(batch).items() if isinstance(x, torch.Tensor)}
+        return kept["rows"].sin()
+
+    def backend(graph, _inputs):
+        graphs.append(graph)
+        return graph
+
+    torch.compiler.reset()
+    graphs, item = [], ITEMS.get(kind, [str])[0]
+    call = hvd.data_parallel(torch.compile(function, backend=backend, fullgraph=True))
+    for step in range(4):
+        graphs.clear()
+        rows, items = torch.randn(8), container(map(item, range(step, step + 8)))
+        assert torch.equal(call({"rows": rows, "items": items}), rows.sin())
+    assert not graphs
+
+
+@pytest.mark.once
+def test_compiled_function_gets_a_constant_size_and_a_list_that_changes_raises(hvd):
+    def resize(images, size):
+        return nn.functional.interpolate(images, size)
+
+    torch.compiler.reset()
+    call = hvd.data_parallel(torch.compile(resize, backend="eager", fullgraph=True))
+    assert call(torch.ones(2, 1, 3, 3), (5, 4)).shape == (2, 1, 5, 4)
+    call = hvd.data_parallel(last_steps)
+    call(torch.ones(4, 7), LENGTHS[:4])
+    with pytest.raises(hvd.UsageError, match="Samples"):
+        call(torch.ones(4, 7), LENGTHS[1:5])
+
+
+def scaled(rows, items):
+    return torch.stack([x * y["scale"] for x, y in zip(rows, items, strict=False)])
+
+
+@pytest.mark.once
+@traces_subclasses
+@pytest.mark.parametrize("kind", ["dicts", "zip", "len"])
+def test_compiled_function_that_reads_a_list_with_one_item_per_row_raises(hvd, kind):
+    torch.compiler.reset()
+    items, read = READS.get(kind, ([{"scale": each} for each in LENGTHS], scaled))
+    with pytest.raises(hvd.UsageError, match="Samples"):
+        hvd.data_parallel(torch.compile(read, backend="eager"))(torch.randn(7, 7), items)
+
+
 @pytest.mark.filterwarnings("ignore:flex_attention called without")
 def test_block_mask_for_several_rows_raises_and_its_remedies_are_exact(hvd):
     from torch.nn.attention.flex_attention import create_block_mask, flex_attention
@@ -228,21 +367,113 @@ def test_encoder_with_a_padding_mask_is_exact_in_its_first_evaluation(hvd):
         torch.testing.assert_close(found, model(inputs, src_key_padding_mask=padding))
 
 
-def test_coincidence_passes_if_in_dims_is_stated_or_it_is_late_or_on_some_ranks(hvd):
+@pytest.mark.parametrize("create", LAYERS)
+@pytest.mark.parametrize(("steps", "batch"), [(1, 3), (4, 4), (2, 8)])
+def test_divided_time_raises_if_the_batch_is_a_multiple_of_it(hvd, create, steps, batch):
+    with pytest.raises(hvd.UsageError, match="time instead"):
+        hvd.data_parallel(Tagger(create(batch_first=False)))(
+            torch.ones(steps * hvd.size(), batch, 4)
+        )
+
+
+def test_layer_that_keeps_the_rows_apart_is_exact_with_in_dims(hvd):
     def function(rows):
-        return rows * lstm(table)[0].sum()
+        return attention(rows, rows, rows, attn_mask=~torch.eye(len(rows), dtype=torch.bool))[0]
 
-    def check(call, size):
-        rows = torch.randn(size)
-        torch.testing.assert_close(call(rows), function(rows))
-
-    lstm, table = nn.LSTM(4, 4), torch.randn(3, 2, 4)
+    attention, rows = nn.MultiheadAttention(4, 2), torch.randn(3 * hvd.size(), 4)
     with pytest.raises(hvd.UsageError, match="pass in_dims=0, which turns this check off"):
-        check(hvd.data_parallel(function), 3 * hvd.size())
-    check(hvd.data_parallel(function, in_dims=0), 3 * hvd.size())
-    call = hvd.data_parallel(function)
-    for size in 3 * hvd.size() + 1, 3 * hvd.size():
-        check(call, size)
+        hvd.data_parallel(function)(rows)
+    torch.testing.assert_close(hvd.data_parallel(function, in_dims=0)(rows), function(rows))
+
+
+SHARED = random.Random()
+
+
+class Stateful(nn.Module):
+    """Changes every kind of state before a layer whose time equals the rows of a part."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.norm = nn.Linear(4, 4), nn.BatchNorm1d(3)
+        self.rnn, self.last = nn.GRU(4, 4, batch_first=True), nn.Linear(4, 4)
+        self.register_buffer("calls", torch.zeros(()))
+        self.generator, self.sizes = numpy.random.default_rng(0), []
+
+    def forward(self, x, given):
+        self.calls += 1
+        self.sizes.append(len(x))
+        noise = self.generator.random() + torch.rand((), generator=given) + numpy.random.rand()
+        noise += SHARED.random()
+        self.hidden = self.norm(self.first(x.transpose_(1, 2).transpose_(1, 2)) + noise)
+        centered = nn.functional.dropout(self.hidden) - hvd_api.batch_mean(x.mean(), len(x))
+        return self.last(self.rnn(centered)[0])
+
+
+@pytest.mark.parametrize("is_converted", [False, True])
+def test_trial_for_a_coincidence_leaves_no_trace(hvd, is_converted):
+    def train(**options):
+        hvd.set_seed(0)
+        SHARED.seed(0)
+        model, given = Stateful(), torch.Generator().manual_seed(0)
+        model = hvd.convert_sync_batchnorm(model) if is_converted else model
+        model.first.register_forward_hook(lambda _, args, __: seen.append(len(args[0])))
+        model.last.register_forward_hook(lambda *_: seen.append("end"))
+        call = hvd.data_parallel(model, **options)
+        for _ in range(2):
+            with torch.autocast("cpu", torch.bfloat16):
+                x = torch.randn(3 * hvd.size(), 3, 4)
+                loss = call(x, given).sum() + model.first(x).sum()
+            assert model.hidden.requires_grad and len(model.hidden) == 3
+            loss.backward()
+        draws = model.generator.random(), numpy.random.rand(), torch.rand(2, generator=given)
+        gradients = [each.grad for each in model.parameters()]
+        return loss, model.state_dict(), model.sizes, gradients, draws, torch.rand(2)
+
+    seen = []
+    found = train()
+    assert seen == [3, "end", 4, *[3 * hvd.size(), 3, "end", 3 * hvd.size()]]
+    torch.testing.assert_close(found, train(in_dims=0), rtol=0, atol=0)
+
+
+def test_divided_time_raises_behind_collectives_and_a_nested_call(hvd):
+    norm, lstm = hvd.SyncBatchNorm(6), nn.LSTM(4, 4)
+    inner = hvd.data_parallel(torch.sin)
+    call = hvd.data_parallel(lambda x: lstm(norm(inner(x)) - hvd.batch_sum(x.sum()))[0])
+    with pytest.raises(hvd.UsageError, match="time instead"):
+        call(torch.randn(2 * hvd.size(), 6, 4))
+
+
+def test_coincidence_in_a_sharded_model_keeps_its_gradients(hvd, world):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    model, inputs = Tagger(encoder(batch_first=True)), torch.randn(3 * hvd.size(), 3, 4)
+    single, mesh = copy.deepcopy(model), init_device_mesh("cpu", (hvd.size(),))
+    for each in *model.layer.layers, model:
+        fully_shard(each, mesh=mesh)
+    for each in hvd.data_parallel(model), single:
+        each(inputs).sin().sum().backward()
+    found = [each.grad.full_tensor() for each in model.parameters()]
+    torch.testing.assert_close(found, [each.grad for each in single.parameters()])
+
+
+@pytest.mark.once
+@pytest.mark.parametrize("is_outside", [False, True])
+def test_trial_compiles_nothing(hvd, is_outside):
+    def backend(graph, inputs):
+        shapes.update(str(list(each.shape)) for each in inputs if isinstance(each, torch.Tensor))
+        return graph
+
+    torch.compiler.reset()
+    shapes, compiled = set(), partial(torch.compile, backend=backend)
+    sine, inputs = compiled(lambda x: x.sin()), torch.randn(3 * hvd.size(), 3, 4)
+    right, wrong = (nn.GRU(4, 4, batch_first=each) for each in (True, False))
+    calls = [hvd.data_parallel(Tagger(each, sine)) for each in (right, wrong)]
+    calls = list(map(compiled, calls)) if is_outside else calls
+    torch.testing.assert_close(calls[0](inputs), right(inputs.sin())[0])
+    with pytest.raises(hvd.UsageError, match="time instead"):
+        calls[1](inputs)
+    assert shapes == {"[3, 3, 4]"}
 
 
 def test_single_sequence_raises_also_for_a_copy_and_works_undivided(hvd):

@@ -208,6 +208,12 @@ CORRECT = WITHOUT_LOADER | {
         scaled = divide(lambda x, n: model(torch.stack([a * b for a, b in zip(x, n)])))
         call = lambda x: scaled(x, Samples([1, 2, 3, 4]))
         """,
+    "time and items that equal the rows": """\
+        model = nn.ModuleList([nn.GRU(2, 3, batch_first=True), nn.Dropout()])
+        last = lambda x: model[0](model[1](x).view(-1, 4, 2))[0][:, -1]
+        scaled = divide(lambda x, spans: last(x) * sum(each[0] for each in spans[:4]))
+        call = lambda x: scaled(x, [(1, 2)] * 12)
+        """,
     "constant with one item per row": """\
         batches, scaled = vectors(4, 8), divide(lambda x, size: model(x * sum(size)))
         call = lambda x: scaled(x, (1, 2, 3, 4))
@@ -356,7 +362,7 @@ MISTAKES = {
     "short list with one item per row": (
         """\
         batches = vectors(4, 8)
-        scaled = divide(lambda x, scales: model(torch.stack([a * b for a, b in zip(x, scales)])))
+        scaled = divide(lambda x, scales: model(x * torch.tensor([*scales])[: len(x), None]))
         call = lambda x: scaled(x, [1, 2, 3, 4])
         """,
         "as in hvd.Samples(scales)",
@@ -364,7 +370,7 @@ MISTAKES = {
     "short tuple of NumPy's numbers": (
         """\
         batches = vectors(3, 6)
-        scaled = divide(lambda x, scales: model(torch.stack([a * b for a, b in zip(x, scales)])))
+        scaled = divide(lambda x, scales: model(x * torch.tensor([*scales])[: len(x), None]))
         call = lambda x: scaled(x, tuple(numpy.float32([1, 2, 3])))
         """,
         "as in hvd.Samples(scales)",
@@ -454,7 +460,7 @@ MISTAKES = {
     "time as rows": (
         """\
         model = nn.GRU(2, 3)
-        encode = divide(lambda x: model(x)[0])
+        encode = divide(lambda x: model(x)[0], in_dims=0)
         call = lambda x: encode(x.view(-1, 4, 2).transpose(0, 1))[-1]
         """,
         "if x is divided in dimension 1",

@@ -186,6 +186,12 @@ def test_diagnosis_recognizes_blocking_calls_of_pytorch(group: None) -> None:
         assert name in map(call_site._name_of, frames)
 
 
+def test_compiled_call_is_found_in_its_eager_parts():
+    probe = torch.compiler.disable(lambda: callers.is_in_compiled_call())  # noqa: PLW0108
+    assert torch.compile(lambda x: (-x, probe()), backend="eager")(torch.ones(2))[1]
+    assert not callers.is_in_compiled_call()
+
+
 @pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="there is no TorchScript")
 @pytest.mark.filterwarnings("ignore:.*is deprecated")
 def test_jit_trace_is_found_also_while_it_checks_the_trace():

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import copy
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy
 import torch
-from torch import nn
-from torch.nn.modules.lazy import LazyModuleMixin
 
 from hora.cli.verify.worker.replay import Replay
 from hora.cli.verify.worker.session import Session
+from hora.torch.divided.checks.module_attributes import attributes_of, copied, using_copies
 from hora.torch.divided.leaves import has_leaves
 from hora.torch.generators import (
     GLOBAL_GENERATORS,
@@ -25,8 +23,6 @@ from hora.torch.generators import (
     set_states,
 )
 from hora.torch.parts.containers import Path, flatten, replace
-
-Attributes = dict[nn.Module, dict[str, Any]]
 
 
 class Term(NamedTuple):
@@ -120,8 +116,7 @@ class Trials:
         self.generators = GeneratorStates(created)
         self._session = session
         self._function = function
-        modules = [x for x in session.models.modules() if not isinstance(x, LazyModuleMixin)]
-        self._attributes = _copied({each: vars(each) for each in modules})
+        self._attributes = copied(attributes_of(session.models.modules()))
 
     def for_evaluation(self) -> Trials:
         """Returns a copy in whose runs no module is in training mode."""
@@ -158,14 +153,12 @@ class Trials:
     @contextmanager
     def _running(self, trial: Trial) -> Iterator[None]:
         session = self._session
-        own = {each: dict(vars(each)) for each in self._attributes}
-        _assign(_copied(self._attributes))
         session.trial, session.replay = trial, trial.replay
         try:
-            yield
+            with using_copies(self._attributes):
+                yield
         finally:
             session.trial = session.replay = None
-            _assign(own)
 
 
 def results_of(result: Any) -> dict[Path, Any]:
@@ -181,31 +174,3 @@ def _detached(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         return value.detach().requires_grad_(value.requires_grad).clone()
     return value.copy() if isinstance(value, numpy.ndarray) else value
-
-
-def _copied(attributes: Attributes) -> Attributes:
-    """Copies the buffers, lists and dicts, which a forward pass may change in place."""
-    copies: dict[int, torch.Tensor] = {}  # modules may share a buffer
-
-    def copy_of(value: Any) -> Any:
-        if type(value) is torch.Tensor and not value.requires_grad:
-            if id(value) not in copies:
-                with torch.inference_mode(value.is_inference()):
-                    copies[id(value)] = value.clone()
-            return copies[id(value)]
-        if type(value) in (dict, OrderedDict):
-            items = value.items()
-            return type(value)((key, x if isinstance(x, dict) else copy_of(x)) for key, x in items)
-        return copy.copy(value) if type(value) in (list, set) else value
-
-    return {
-        module: {name: copy_of(value) for name, value in own.items()}
-        for module, own in attributes.items()
-    }
-
-
-def _assign(attributes: Attributes) -> None:
-    for module, own in attributes.items():
-        for name in vars(module).keys() - own.keys():
-            del vars(module)[name]
-        vars(module).update(own)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property, partial
 from typing import Any
 
 import numpy
@@ -21,7 +21,8 @@ from hora.torch.divided.checks.whole_lists import Guard, is_long_list_of_scalars
 from hora.torch.divided.history import History
 from hora.torch.divided.leaves import Leaf, Samples, describe, has_leaves, leaves_of
 from hora.torch.divided.options import KEYWORD, Options, Signature, dim_of
-from hora.torch.parts.containers import Path, Step, replace
+from hora.torch.parts.containers import Path, Step, flatten, replace
+from hora.torch_patches.dynamo import has_compiled_code
 
 _BLOCK_MASK_REMEDY = (
     "Pass the tensors from which {} is built, and call create_block_mask inside the function. If "
@@ -80,20 +81,53 @@ class Arguments:
         return divided[0].rows
 
     def guard_lists(self, total: int, history: History) -> dict[Path, Guard]:
-        """Returns the guards of the lists that have had one item per row in every call."""
-        guards = {}
-        for leaf in self.leaves:
-            if type(leaf.value) not in (list, tuple):
-                continue
-            if len(leaf.value) != total:
-                history.constant_lists.add(leaf.name)
-            elif (
-                leaf.name not in history.constant_lists
-                and is_long_list_of_scalars(leaf.value)
-                and dim_of("in_dims", self._options.in_dims, leaf.path) is not None
-            ):
-                guards[leaf.path] = Guard.of(leaf.value, partial(self._explain_list, leaf))
-        return guards
+        """Returns the guards of the long lists of scalars that may have one item per row."""
+        return {
+            each.path: Guard.of(each.value, partial(self._explain_list, each))
+            for each in self._lists_per_row(total, history)
+            if is_long_list_of_scalars(each.value)
+        }
+
+    def lists_to_watch(self, total: int, history: History) -> list[Leaf]:
+        """Returns the other lists that may have one item per row, with the inner ones first."""
+        found = self._lists_per_row(total, history) if total > 1 else ()
+        others = (each for each in found if not is_long_list_of_scalars(each.value))
+        return [each for each in others if not _may_be_compiled_constant(each, history)]
+
+    def converted(
+        self,
+        given: tuple[list[Any], dict[str, Any]],
+        leaves: Sequence[Leaf],
+        convert: Callable[[Leaf, Any], Any],
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Returns a piece's arguments with other values at the paths of ``leaves``, in turn."""
+        roots = dict(zip(self._steps, (*given[0], *given[1].values()), strict=True))
+        for leaf in leaves:
+            step, path = leaf.path[0], leaf.path[1:]
+            roots[step] = replace(roots[step], [(path, convert(leaf, _at(roots[step], path)))])
+        return self._as_arguments(list(roots.values()))
+
+    def _lists_per_row(self, total: int, history: History) -> Iterator[Leaf]:
+        """Yields the lists without rows that have had one item per row in every call."""
+        for each in self._whole_lists:
+            if len(each.value) != total:
+                history.constant_lists.add(each.name)
+            elif each.name not in history.constant_lists:
+                yield each
+
+    @cached_property
+    def _whole_lists(self) -> list[Leaf]:
+        """The lists and tuples that hold no rows, unless ``in_dims`` gives them None."""
+        dims = self._options.in_dims
+        whole = [x.path for x in self.leaves if x.dim is None]
+        paths = _with_prefixes(x for x in whole if dim_of("in_dims", dims, x) is not None)
+        if not paths:
+            return []
+        with_rows = _with_prefixes(each.path for each in self.leaves if each.dim is not None)
+        roots = dict(zip(self._steps, (*self._args, *self._kwargs.values()), strict=True))
+        found = (Leaf(x, _at(roots[x[0]], x[1:]), None) for x in paths if x not in with_rows)
+        lists = (each for each in found if type(each.value) in (list, tuple))
+        return sorted(lists, key=lambda each: -len(each.path))
 
     def _explain_list(self, leaf: Leaf) -> str:
         option = in_dims_text(self.leaves, self._options.in_dims, {leaf.path: None})
@@ -136,9 +170,11 @@ class Arguments:
                         value = with_subclass_of(leaf.value, value)
                     by_root.setdefault(leaf.path[0], []).append((leaf.path[1:], value))
             roots = zip(self._steps, (*self._args, *self._kwargs.values()), strict=True)
-            values = [replace(root, by_root.get(step, ())) for step, root in roots]
-            count = len(self._args)
-            yield values[:count], dict(zip(self._kwargs, values[count:], strict=True))
+            yield self._as_arguments([replace(root, by_root.get(step, ())) for step, root in roots])
+
+    def _as_arguments(self, values: list[Any]) -> tuple[list[Any], dict[str, Any]]:
+        count = len(self._args)
+        return values[:count], dict(zip(self._kwargs, values[count:], strict=True))
 
     def _piece_of(self, leaf: Leaf, rows: Any, piece: Piece) -> Any:
         if leaf.dim is None:
@@ -169,6 +205,33 @@ def _leaf(path: Path, value: Any, dim: int | None, options: Options) -> Leaf:
     if dim is None or not isinstance(value, (torch.Tensor, numpy.ndarray)) or not value.ndim:
         return Leaf(path, value, None)
     return Leaf(path, value, dim % value.ndim if -value.ndim <= dim < value.ndim else dim)
+
+
+def _with_prefixes(paths: Iterable[Path]) -> dict[Path, None]:
+    """Returns the paths and those of their containers, each once."""
+    return {each[:end]: None for each in paths for end in range(1, len(each) + 1)}
+
+
+def _at(value: Any, path: Path) -> Any:
+    for step in path:
+        value = getattr(value, step.key) if step.is_field else value[step.key]
+    return value
+
+
+def _may_be_compiled_constant(leaf: Leaf, history: History) -> bool:
+    """Returns whether ``torch.compile`` is in use, and a list has had the same numbers so far.
+
+    A compiled graph cannot pass a subclass of ``list`` or ``tuple`` to an operator.
+    """
+    if not has_compiled_code():
+        return False
+    items = flatten(leaf.value, lambda x: isinstance(x, (list, tuple)))
+    if not all(isinstance(x, (int, float, type(None))) for _, x in items):
+        return False
+    text = repr(leaf.value)
+    if history.first_numbers.setdefault(leaf.name, text) != text:
+        history.first_numbers[leaf.name] = ""
+    return bool(history.first_numbers[leaf.name])
 
 
 def _has_leaves(value: Any) -> bool:

@@ -10,16 +10,18 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn
 
 import numpy
+from torch.compiler import is_dynamo_compiling
 
 from hora.errors import UsageError
 from hora.torch.divided.leaves import ARRAYS
 from hora.torch.divided.unjoined import Unjoined
+from hora.torch_patches.callers import is_called_by_dynamo, is_in_compiled_call
 
-_MAX_UNGUARDED_LENGTH = 4  # a shorter list is often a size or a shape
+_MAX_UNGUARDED_LENGTH = 4  # a shorter list is often a size or a shape; see list_reads
 
 _SCALARS = int, float, str, bytes, numpy.generic, type(None)
 _METHODS = """
-    __add__ __contains__ __eq__ __ge__ __getitem__ __gt__ __le__ __len__ __lt__ __mul__ __ne__
+    __add__ __contains__ __eq__ __ge__ __getitem__ __gt__ __le__ __lt__ __mul__ __ne__
     __rmul__ count index"""
 _METHODS_OF_LIST = """
     __delitem__ __iadd__ __imul__ __reversed__ __setitem__ append clear copy extend insert pop
@@ -44,7 +46,9 @@ class Guard:
 
     _kind: Any  # list or tuple
     _explain: Callable[[], str] | None
+    _placeholders: list[Any]  # what an iteration yields. torch.compile cannot create them
     _has_given_items = False
+    _has_given_length = False
 
     def __new__(cls, items: Any = ()) -> Any:
         """Returns a plain container, for code that rebuilds one with ``type(value)(items)``."""
@@ -60,17 +64,25 @@ class Guard:
             guard = list.__new__(_GuardedList)
             list.extend(guard, items)
         guard._explain = explain
+        by_type = {each: _GuardedItem(explain, each) for each in {*map(type, items)}}
+        guard._placeholders = [None if each is None else by_type[type(each)] for each in items]
         return guard
 
     def __iter__(self) -> Iterator[Any]:
-        items: Iterator[Any] = self._kind.__iter__(self)
         if self._explain is None:
-            return items
-        message, self._has_given_items = self._explain(), True
-        return (None if each is None else _GuardedItem(message, type(each)) for each in items)
+            return self._kind.__iter__(self)  # type: ignore[no-any-return]
+        self._has_given_items = True
+        return iter(self._placeholders)
+
+    def __len__(self) -> int:
+        if is_dynamo_compiling():  # an error would only make the frame run eagerly
+            self._has_given_length = True
+        elif self._explain is not None and not is_in_compiled_call():
+            self._check()  # the guards of a compiled function read the length of any list
+        return self._length()
 
     def __bool__(self) -> bool:
-        return bool(self._kind.__len__(self))
+        return self._length() > 0
 
     def __radd__(self, other: Any) -> Any:
         return other + self._plain()
@@ -87,6 +99,10 @@ class Guard:
     def __deepcopy__(self, _memo: Any) -> Any:
         return self.__copy__()
 
+    def _length(self) -> int:
+        items: Any = super()  # torch.compile cannot trace list.__len__(self)
+        return items.__len__()  # type: ignore[no-any-return]
+
     def _plain(self) -> Any:
         self._check()
         return self._kind(self._kind.__iter__(self))
@@ -96,10 +112,17 @@ class Guard:
             raise UsageError(self._explain())
 
 
+def check_lengths(guards: Iterable[Guard]) -> None:
+    """Raises a guard's error if compiled code has read its length."""
+    for each in guards:
+        if each._has_given_length:
+            each._check()
+
+
 def release_all(guards: Iterable[Guard]) -> None:
     """Makes the copies readable, because the function may have stored or returned them."""
     for each in guards:
-        each._explain = None
+        each._explain, each._placeholders = None, []  # both refer to the call's arguments
 
 
 def explain_type_error(guards: Iterable[Guard], error: TypeError) -> None:
@@ -138,13 +161,19 @@ class _GuardedItem(Unjoined):
 
     __hash__ = __repr__ = __fspath__ = Unjoined._raise
 
-    def __init__(self, message: str, kind: type) -> None:
-        super().__init__(message)
+    def __init__(self, explain: Callable[[], str], kind: type) -> None:
+        self._explain = explain
         self._kind = kind
+
+    @property
+    def _message(self) -> str:  # type: ignore[override]
+        return self._explain()
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        return _GuardedItem if issubclass(self._kind, ARRAYS) else self._kind
+        # PyTorch would take the object for a tensor, and its compiler for a constant.
+        is_hidden = issubclass(self._kind, ARRAYS) or is_called_by_dynamo()
+        return _GuardedItem if is_hidden else self._kind
 
     def __getattr__(self, name: str) -> NoReturn:
         if not hasattr(self._kind, name):

@@ -52,7 +52,7 @@ class Usage(NamedTuple):
     generators: Any  # the bits of those that the function has used
     seconds: Any  # of an earlier lap, for shares="auto"
     load: Any  # of that lap
-    has_divided_time: Any  # see SequenceLayers
+    suspicions: Any  # see Suspicions.flags
 
 
 class _Header(NamedTuple):
