@@ -195,6 +195,13 @@ def test_translation_of_the_guide_has_the_loss_of_one_process():
     check(model, batch, lambda batch: model(**batch).loss, names["translation_loss"])
 
 
+def test_packed_rows_of_the_guide_have_the_loss_of_the_padded_batch():
+    model, batch, _ = causal_model()
+    names = {"hvd": hvd, "language_model": model}
+    exec(re.search(r"```python\n([^`]*def packed_loss.*?)\n\n\n", GUIDE, re.DOTALL)[1], names)
+    check(model, batch, lambda batch: model(**batch).loss, names["packed_loss"])
+
+
 def test_mask_of_the_source_does_not_cut_the_labels_of_the_target():
     model, batch, _ = translation()
     with pytest.raises(hvd.UsageError, match=r"batch\['labels'\] has both -100 and other values"):

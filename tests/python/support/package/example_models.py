@@ -14,7 +14,7 @@ VOCABULARY = 5
 class LanguageModel(nn.Embedding):
     """Shifts its labels and returns their mean loss, as a causal model of Transformers does."""
 
-    def forward(self, input_ids: Any, attention_mask: Any, labels: Any) -> Any:
+    def forward(self, input_ids: Any, labels: Any, attention_mask: Any = 1, **_: Any) -> Any:
         scores = super().forward(input_ids * attention_mask)[:, :-1].transpose(1, 2)
         return SimpleNamespace(loss=nn.functional.cross_entropy(scores, labels[:, 1:]))
 
