@@ -67,7 +67,6 @@ def tensors_that_outlive_the_script(ending, is_wrapped, device):
     storages = _train(ending, is_wrapped, device)
     if device == "cuda":
         torch.cuda.synchronize()
-        hvd.allreduce(torch.ones(1, device=device)).item()  # releases the finished operands
     gc.collect()
     return [name for name, each in storages.items() if not each.expired()]
 
