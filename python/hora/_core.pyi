@@ -316,6 +316,9 @@ def wait_for_gpu(group: int, seconds: float) -> bool:
     Raises the group's error if the group fails during the wait.
     """
 
+def check_peers(group: int) -> None:
+    """Raises ``PeerFailedError`` if another rank of a standalone group has died or failed."""
+
 def leave_group(group: int) -> None:
     """Shuts down a standalone group, like ``shutdown``."""
 
@@ -477,8 +480,23 @@ def send(tensor: Any, to: int, tag: int, process_set: int = 0) -> Handle:
 def receive(tensor: Any, source: int, tag: int, process_set: int = 0) -> Handle:
     """Starts receiving into a tensor; ``source`` -1 accepts any rank."""
 
-def log_nccl_between_hosts(rank: int) -> None:
-    """Warns that NCCL does not encrypt its traffic, on the first call with the global rank 0."""
+class NetworkAssessment:
+    """Whether GPU tensors should leave a host through hora's transport instead of NCCL's."""
+
+    favors_staging: bool
+    nccl_uses_tcp: bool
+    reason: str
+
+def assess_network_of_group(group: int) -> NetworkAssessment:
+    """Assesses this rank's links to the other hosts of a standalone group."""
+
+def assess_network_of_host(
+    interfaces: Sequence[str], ranks: int, environment: dict[str, str]
+) -> NetworkAssessment:
+    """Assesses these interfaces or networks for a job with ``ranks`` ranks on this host."""
+
+def log_nccl_between_hosts(rank: int, staging_may_be_faster: bool, is_partial: bool) -> None:
+    """Warns once, on the global rank 0, that NCCL does not encrypt. See ``NcclTraffic`` in C++."""
 
 # Launcher detection and the rendezvous. csrc/hora/membership/bootstrap documents these names.
 def launcher_variables() -> list[str]: ...
@@ -823,6 +841,9 @@ def piece_cost(rows: int, length: int) -> float:
 
 def set_group_labels(group: int, name: str, desc: str) -> None:
     """Sets the ``group_name`` and ``group_desc`` that reports and messages show."""
+
+def set_torch_nccl_route(group: int, route: str) -> None:
+    """Describes in reports how a group uses PyTorch's NCCL. It then logs the loss of a rank."""
 
 def processor() -> dict[str, str]:
     """Returns the ``kernels`` and ``copies`` strategies selected for this CPU."""

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 import cuda_simulator
+from benchmarks.cluster.network import unavailable_reason
 
 DEADLINE_S = 300
 pytestmark = [pytest.mark.full, pytest.mark.timeout(DEADLINE_S + 30)]
@@ -51,22 +52,55 @@ def uses_only_nccl():
 @pytest.mark.allow_stderr("sent between hosts by NCCL")
 def test_group_between_hosts_uses_nccl_and_warns_once_unless_tls_is_requested():
     script = """
-os.environ["HORA_DATA_PLANE"] = "tls"
+os.environ.update(HORA_DATA_PLANE="tls", HORA_GPU_BACKEND="prefer-nccl")
 model = DistributedDataParallel(torch.nn.Linear(2, 2), process_group=dist.new_group())
 model(torch.ones(2)).sum().backward()
 assert "hora.torch_patches.nccl_launches" not in sys.modules
 torch.cuda.set_device(rank)
 assert "hora.torch_patches.nccl_launches" in sys.modules
 assert not uses_only_nccl() and cuda_simulator.count_work()["nccl_calls"] == 0
+os.environ["HORA_GPU_BACKEND"] = "nccl"
+with pytest.raises(RuntimeError, match="NCCL cannot encrypt GPU tensors between hosts"):
+    uses_only_nccl()
 print("end of TLS", file=sys.stderr, flush=True)
-del os.environ["HORA_DATA_PLANE"]
+del os.environ["HORA_DATA_PLANE"], os.environ["HORA_GPU_BACKEND"]
+os.environ.update(NCCL_NET_PLUGIN="none", NCCL_IB_DISABLE="1")
 assert uses_only_nccl() and uses_only_nccl()
 """
     result = run(ON_TWO_HOSTS + script, "horarun", "-np", "2")
     assert result.returncode == 0, result.stderr
     marker, line = re.findall(r"^\[0\]!? (end of TLS|.*warning: .*)", result.stderr, re.MULTILINE)
     assert marker == "end of TLS" and "not encrypted" in line and "--data-plane tls" in line
+    assert line.endswith(
+        "can also be faster than NCCL's TCP transport; `hora test --gpu` times both"
+    )
     assert result.stderr.count("warning:") == 1
+
+
+def on_ethernet(folder: Path) -> list[str]:
+    """Returns a command prefix under which the loopback interface seems to be a physical card."""
+    unshare = ["unshare", "--map-root-user", "--mount"]
+    if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("cannot create a mount namespace")
+    if len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("staging needs two cores")
+    (folder / "net/lo/device").mkdir(parents=True)
+    (folder / "net/lo/speed").write_text("1000\n")
+    (folder / "cpuinfo").write_text(Path("/proc/cpuinfo").read_text().replace(" hypervisor", ""))
+    mounts = 'mount --bind "$0/net" /sys/class/net && mount --bind "$0/cpuinfo" /proc/cpuinfo'
+    only_tcp = ["NCCL_SOCKET_IFNAME=lo", "NCCL_NET_PLUGIN=none", "NCCL_IB_DISABLE=1"]
+    return [*unshare, "sh", "-c", f'{mounts} && exec "$@"', str(folder), "env", *only_tcp]
+
+
+@pytest.mark.extended
+@pytest.mark.allow_stderr("sent between hosts by NCCL")
+def test_group_on_ethernet_stages_only_allreduce_and_broadcast(tmp_path):
+    script = Path(__file__).with_name("ethernet_program.py").read_text()
+    result = run(ON_TWO_HOSTS + script, *on_ethernet(tmp_path), "horarun", "-np", "2")
+    assert result.returncode == 0, result.stderr
+    partial, whole = re.findall(r"warning: (.*)", result.stderr)
+    assert "other calls, such as all_gather" in partial and "not encrypted" in partial
+    assert whole.startswith("GPU tensors are sent") and "can also be faster" in whole
 
 
 @pytest.mark.allow_stderr("share a GPU")
@@ -254,6 +288,40 @@ def test_self_test_runs_two_ranks_on_nccl_and_kills_one_if_there_is_one_gpu():
     assert report["parts"].keys() >= {"PyTorch's NCCL", "a dying rank"}
 
 
+@pytest.mark.allow_stderr("sent between hosts by NCCL")
+def test_self_test_times_both_transports_between_hosts_and_then_restores_the_default(tmp_path):
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    (tmp_path / "rank.py").write_text("""
+import hora.torch as hvd
+from hora.cli.self_test import gpu_checks, worker
+from hora.diagnosis.report import own_report
+
+def record_backend(step, device, calls):
+    step()
+    backends.append(own_report()["groups"][0]["gpu_backend"].partition(":")[0])
+    return 1.0
+
+backends = []
+gpu_checks._WIDTH = 16
+worker.MAX_BYTES = 1024
+worker._seconds_per_call = record_backend
+hvd.init()
+worker.measure(hvd.set_device())
+assert backends == ["NCCL", "staging through host memory", "NCCL", "NCCL"], backends
+""")
+    result = subprocess.run(
+        [sys.executable, "-m", "benchmarks.cluster", "2x1", tmp_path / "rank.py"],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    assert re.findall(r"(\w+)_step_ms", result.stdout) == ["nccl", "staged"]
+
+
 def test_self_test_passes_although_nccl_starts_slowly():
     cuda_simulator.delay_nccl_start(12)
     result = subprocess.run(
@@ -307,6 +375,37 @@ def test_training_with_a_killed_rank_equals_an_uninterrupted_run(tmp_path, ranks
     assert interrupted.returncode == 0 and "SIGKILL" in interrupted.stderr, interrupted.stderr
     weights = torch.tensor(json.loads(interrupted.stdout))
     torch.testing.assert_close(weights, train_in_one_process(ranks))
+
+
+@pytest.mark.extended
+def test_group_on_pytorchs_nccl_names_a_killed_rank():
+    script = f"""
+import sys; sys.path.append({str(Path(__file__).parents[1] / "python")!r})
+import os, signal, pytest, torch, torch.distributed as dist
+from hora.diagnosis.report import own_report
+from hora.errors import PeerFailedError
+from support.jobs.waiting import wait_until
+
+dist.init_process_group("hora")
+torch.cuda.set_device(dist.get_rank())
+values = torch.ones(1, device="cuda")
+dist.all_reduce(values)
+dist.barrier()
+if dist.get_rank() == 1:
+    dist.recv(torch.ones(1), 0)  # rank 0 has left the barrier
+    os.kill(os.getpid(), signal.SIGKILL)
+dist.isend(torch.ones(1), 1)
+wait_until(lambda: own_report()["groups"][0]["has_failed"], "the loss of rank 1")
+for call in (dist.all_reduce, lambda tensor: dist.send(tensor, 1)):
+    with pytest.raises(PeerFailedError, match="rank 1") as raised:
+        call(values)
+    assert raised.value.ranks == (1,) and isinstance(raised.value, dist.DistNetworkError)
+print("raised", flush=True)
+dist.distributed_c10d._abort_process_group()
+"""
+    result = run(script, "horarun", "-np", "2", "--grace-period", "120")
+    assert "raised" in result.stdout, result.stderr
+    assert re.search(r"warning: .*PyTorch's NCCL backend that need rank 1 cannot", result.stderr)
 
 
 @pytest.mark.allow_stderr("may be invalid")

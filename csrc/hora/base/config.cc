@@ -109,8 +109,10 @@ Result<Config> Config::From(const Lookup& lookup) {
   reader.Read(env::kPluginDirectory, config.network.plugin_directory);
   if (IsElastic(lookup)) config.network.heartbeat = env::kHeartbeatSeconds.default_value();
   reader.Read(env::kHeartbeatSeconds, config.network.heartbeat);
-  if (config.network.data_plane == "tls") config.device.backend = "auto";  // NCCL cannot encrypt
   reader.Read(env::kGpuBackend, config.device.backend);
+  config.device.requires_tls = config.network.data_plane == "tls";
+  const bool is_flexible = config.device.backend.empty() || config.device.backend == "prefer-nccl";
+  if (config.device.requires_tls && is_flexible) config.device.backend = "auto";
   reader.Read(env::kGpuDeterministic, config.device.is_deterministic);
   reader.Read(env::kNcclRegisterBuffers, config.device.registers_buffers);
   reader.Read(env::kNcclLibrary, config.device.nccl_library);

@@ -59,13 +59,14 @@ struct NetworkConfig {
 };
 
 struct DeviceConfig {
-  // See SelectGpuBackend. Must be the same on all ranks.
+  // See SelectGpuBackend. Must be the same on all ranks. Empty: the network decides.
   std::string backend = env::kGpuBackend.default_value;
   std::string nccl_library;  // empty: PyTorch's NCCL, or the system's
   std::size_t pinned_bytes = env::kPinnedMemoryBytes.default_value;  // cached for staging
   bool nccl_single_rank = env::kNcclSingleRank.default_value != 0;   // call NCCL even for one rank
   bool is_deterministic = env::kGpuDeterministic.default_value != 0;
   bool registers_buffers = env::kNcclRegisterBuffers.default_value != 0;
+  bool requires_tls = false;  // HORA_DATA_PLANE=tls is set, so NCCL must not connect hosts
 };
 
 // Set by the caller, not by the environment, for an engine that serves a torch.distributed group.

@@ -36,7 +36,7 @@ inline constexpr TextSpec kPluginDirectory{
 inline constexpr std::string_view kGpuBackendChoices[] = {
     "auto", "prefer-nccl", "nccl", "staged"};
 inline constexpr ChoiceSpec kGpuBackend{
-    "HORA_GPU_BACKEND", "prefer-nccl", kGpuBackendChoices};
+    "HORA_GPU_BACKEND", "", kGpuBackendChoices};
 inline constexpr IntegerSpec kGpuDeterministic{
     "HORA_GPU_DETERMINISTIC", 0, 0, 1, 1};
 inline constexpr TextSpec kNcclLibrary{

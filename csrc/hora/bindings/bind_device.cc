@@ -3,10 +3,15 @@
 
 #include <chrono>
 #include <cstdint>
+#include <map>
 #include <memory>
+#include <optional>
 #include <string>
 #include <utility>
+#include <vector>
 
+#include "hora/base/cgroup.h"
+#include "hora/base/cpu_affinity.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
@@ -15,6 +20,8 @@
 #include "hora/collectives/nccl/nccl_variables.h"
 #include "hora/cuda/cuda_runtime.h"
 #include "hora/cuda/launch_lock.h"
+#include "hora/engine/lanes/gpu_backend_selection.h"
+#include "hora/net/socket/network_interface.h"
 
 namespace hora::bindings {
 namespace {
@@ -63,9 +70,50 @@ class ExternalLaunches {
   std::shared_ptr<EventPool> events_;
 };
 
+// PyTorch's NCCL backend also works where hora's own GPU support does not.
+NetworkAssessment AssessNetworkOfGroup(int group) {
+  const std::shared_ptr<Engine> engine = EngineOf(group);
+  const GilRelease release;
+  if (!engine->device().runtime()) return {.reason = "hora's CUDA plugin is unusable"};
+  return engine->job().AssessOwnNetwork();
+}
+
+NetworkAssessment AssessNetworkOfHost(const std::vector<std::string>& interfaces, int ranks,
+                                      const std::map<std::string, std::string>& environment) {
+  const auto lookup = [&](const char* name) {
+    return environment.contains(name) ? std::optional(environment.at(name)) : std::nullopt;
+  };
+  const CpuBudget budget{.cores = static_cast<int>(AllowedCores().count()) / ranks,
+                         .local_ranks = ranks,
+                         .quota = CpuQuota()};
+  HostNetwork host{.backend = lookup("HORA_BACKEND").value_or("tcp"),
+                   .local_ranks = ranks,
+                   .cores = budget.OwnCores(),
+                   .nccl = {NcclVariables(lookup)}};
+  host.FindInterfaces(ChooseAddresses(interfaces, {}).value_or(std::vector<SocketAddress>()));
+  return AssessNetwork(host);
+}
+
+void BindBackendSelection(py::module_& module) {
+  py::class_<NetworkAssessment>(module, "NetworkAssessment")
+      .def_readonly("favors_staging", &NetworkAssessment::favors_staging)
+      .def_readonly("nccl_uses_tcp", &NetworkAssessment::nccl_uses_tcp)
+      .def_readonly("reason", &NetworkAssessment::reason);
+  module.def("assess_network_of_group", &AssessNetworkOfGroup, py::arg("group"));
+  module.def("assess_network_of_host", &AssessNetworkOfHost, py::arg("interfaces"),
+             py::arg("ranks"), py::arg("environment"));
+  module.def(
+      "log_nccl_between_hosts",
+      [](int rank, bool staging_may_be_faster, bool is_partial) {
+        LogNcclBetweenHosts(rank, {staging_may_be_faster, is_partial});
+      },
+      py::arg("rank"), py::arg("staging_may_be_faster"), py::arg("is_partial"));
+}
+
 }  // namespace
 
 void BindDevice(py::module_& module) {
+  BindBackendSelection(module);
   GilAcquire::CloseAtExit();
   py::class_<ExternalLaunches>(module, "ExternalLaunches")
       .def(py::init<const std::string&, int>(), py::arg("plugin_directory"), py::arg("device"))

@@ -32,7 +32,16 @@ py::dict MetricValues() {
 }
 
 void SetGroupLabels(int group, std::string name, std::string desc) {
-  EngineOf(group)->global().SetLabels({std::move(name), std::move(desc)});
+  const std::shared_ptr<Engine> engine = EngineOf(group);
+  ProcessSet& set = engine->global();
+  set.SetLabels({std::move(name), std::move(desc), set.labels().torch_nccl_route});
+}
+
+void SetTorchNcclRoute(int group, std::string route) {
+  const std::shared_ptr<Engine> engine = EngineOf(group);
+  GroupLabels labels = engine->global().labels();
+  labels.torch_nccl_route = std::move(route);
+  engine->global().SetLabels(std::move(labels));
 }
 
 py::list Pending() {
@@ -91,6 +100,7 @@ void BindDiagnostics(py::module_& module) {
              py::call_guard<GilRelease>());
   module.def("set_group_labels", &SetGroupLabels, py::arg("group"), py::arg("name"),
              py::arg("desc"));
+  module.def("set_torch_nccl_route", &SetTorchNcclRoute, py::arg("group"), py::arg("route"));
   module.def("report_fixed_shares", &ReportFixedShares);
   module.def("thread_wait_seconds", [] { return Seconds(ThreadWaitTime()); });
   module.def("set_wait_observer", &SetWaitObserver, py::arg("observer"));

@@ -179,6 +179,9 @@ void BindGroups(py::module_& module) {
       "ranks_sharing_cores", [](int group) { return EngineOf(group)->ranks_sharing_cores(); },
       py::arg("group") = 0);
   module.def("mark_background_thread", &MarkBackgroundThread);
+  module.def(
+      "check_peers", [](int group) { RaiseIfError(EngineOf(group)->global().peer_loss()); },
+      py::arg("group"));
   module.def("wait_for_gpu", &WaitForGpu, py::arg("group"), py::arg("seconds"));
   module.def(
       "set_group_timeout",

@@ -9,7 +9,6 @@
 #include "hora/bindings/c10d/point_to_point.h"
 #include "hora/bindings/ops/engine_registry.h"
 #include "hora/bindings/ops/handle_object.h"
-#include "hora/engine/lanes/gpu_backend_selection.h"
 
 namespace hora::bindings {
 namespace {
@@ -43,7 +42,6 @@ void BindP2p(py::module_& module) {
              py::arg("process_set") = 0);
   module.def("receive", &Receive, py::arg("tensor"), py::arg("source"), py::arg("tag"),
              py::arg("process_set") = 0);
-  module.def("log_nccl_between_hosts", &LogNcclBetweenHosts, py::arg("rank"));
 }
 
 }  // namespace hora::bindings

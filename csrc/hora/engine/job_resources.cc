@@ -55,6 +55,14 @@ void JobResources::AdoptReportService(std::unique_ptr<ReportService> service) {
   reports_ = std::move(service);
 }
 
+NetworkAssessment JobResources::AssessOwnNetwork() const {
+  HostNetwork host{.backend = network_config.backend,
+                   .local_ranks = cpu_budget.local_ranks,
+                   .cores = cpu_budget.OwnCores()};
+  if (network != nullptr) host.FindInterfaces(network->group().own_addresses);
+  return AssessNetwork(host);
+}
+
 bool JobResources::TryAddEngine() {
   int count = engines_.load();
   while (count > 0 && !engines_.compare_exchange_weak(count, count + 1)) {

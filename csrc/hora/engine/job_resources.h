@@ -7,6 +7,7 @@
 #include "hora/base/config.h"
 #include "hora/base/thread_pool.h"
 #include "hora/engine/job_network.h"
+#include "hora/engine/resources/network_assessment.h"
 #include "hora/engine/resources/send_receipts.h"
 #include "hora/engine/set_watcher.h"
 #include "hora/engine/thread_count.h"
@@ -35,6 +36,9 @@ class JobResources {
 
   // Keeps the service running until the last engine is removed. Call once, before any Derive.
   void AdoptReportService(std::unique_ptr<ReportService> service);
+
+  // Returns AssessNetwork for this rank of a multi-host job.
+  NetworkAssessment AssessOwnNetwork() const;
 
   // Called in a forked child; see Liveness. Idempotent.
   void CloseInForkedChild() noexcept;

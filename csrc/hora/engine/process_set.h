@@ -58,6 +58,8 @@ class ProcessSet {
   ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
   CallSequence& calls() { return calls_; }
   Status status() const { return board_->abort_status(); }
+  // Returns status() if the cause is the death or failure of other ranks, and otherwise OK.
+  Status peer_loss() const;
   Tuning tuning() const { return loop_.tuning(); }  // the current tuning
   const GroupAccount& account() const { return account_; }
   const P2pLane& p2p() const { return p2p_; }
@@ -139,6 +141,7 @@ class ProcessSet {
   bool WaitForDevice(TimePoint deadline);
   // See DeviceLane::lost_results. After WaitForDevice, OK means that those operations succeeded.
   Status lost_results() const { return bulk_.device().lost_results(); }
+  std::string gpu_backend() const { return bulk_.device().description(); }
 
   // Waits until all ranks have made the calls that have returned on this rank, so that they still
   // get the data. Also returns if the set fails, and at the deadline.

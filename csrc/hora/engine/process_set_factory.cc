@@ -86,6 +86,7 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
                         .preemption = std::move(preemption),
                         .store = single_host ? nullptr : options.network->store(),
                         .flat = !single_host && options.network->flat(),
+                        .assess_network = options.resources.assess_network,
                         .across = single_host ? std::vector<CollectiveBackend*>()
                                               : options.network->across(lane)});
 }

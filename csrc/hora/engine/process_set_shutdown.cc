@@ -49,12 +49,24 @@ void ProcessSet::CloseIfFailed() {
   FailCollectives(cause);
   Log(LogLevel::kDebug, global_rank(),
       fmt::format("process set {} failed: {}", options_.id, cause.message()));
+  // PyTorch's backend names no rank, and may wait until its timeout or end the process.
+  if (!peer_loss().ok() && !labels().torch_nccl_route.empty()) {
+    Log(LogLevel::kWarning, global_rank(),
+        fmt::format("{}. The operations of PyTorch's NCCL backend that need {} cannot complete",
+                    cause.message(), RanksText(cause.ranks())));
+  }
   state_.store(State::kFailed);
   WakeWaiters();
   if (options_.config.group.is_torch_group && cause.code() == StatusCode::kStalled) {
     if (const auto callback = StallCallbacks::Instance().on_group_timeout.load()) callback();
   }
   if (options_.on_failure) options_.on_failure(cause);
+}
+
+Status ProcessSet::peer_loss() const {
+  const Status cause = status();
+  const bool is_failure = cause.code() == StatusCode::kPeerFailed;
+  return is_failure && IsLossOfOtherRanks(cause, global_rank()) ? cause : Status::Ok();
 }
 
 // Part of a failed operation may already be enqueued on the device, so each handle gets an event.

@@ -280,13 +280,14 @@ void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
       R"({{"key":{},"name":{},"desc":{},"process_set":{},"ranks":{},"calls_issued":{},)"
       R"("has_failed":{},"pending_count":{},"pending":{},"timed_out":{},"calls":{},)"
       R"("waiting_s":{:.6f},"transferring_s":{:.6f},"waited_for":{},"waited_for_messages":{},)"
-      R"("recent":{}}})",
+      R"("recent":{},"gpu_backend":{}}})",
       JsonString(fmt::format("{}/{:x}", labels.name, members)), JsonString(labels.name),
       JsonString(labels.desc), is_group ? "null" : std::to_string(set.id()),
       JsonRanges(RankSet::AllOf(set.size()), set.global_ranks()), issued, !set.status().ok(),
       pending_count, pending, TimedOutOperations(set, now_), account.calls(), InSeconds(waiting),
       InSeconds(account.transferring()), WaitsOf(collectives, set.global_ranks()),
-      WaitsOf(messages, set.global_ranks()), RecentWaitsOf(set)));
+      WaitsOf(messages, set.global_ranks()), RecentWaitsOf(set),
+      JsonString(labels.torch_nccl_route.empty() ? set.gpu_backend() : labels.torch_nccl_route)));
 }
 
 void ReportWriter::AddLinks(const Engine& engine, const std::deque<LinkSample>& samples) {

@@ -19,6 +19,8 @@ class ProcessSet;
 struct GroupLabels {
   std::string name;
   std::string desc;
+  // Describes the route of its GPU tensors once the group uses PyTorch's NCCL backend.
+  std::string torch_nccl_route{};
 };
 
 // A warning about a long wait, before its cause is known.

@@ -12,6 +12,10 @@
 
 namespace hora {
 
+int CpuBudget::OwnCores() const {
+  return quota ? static_cast<int>(std::min<double>(cores, *quota / local_ranks)) : cores;
+}
+
 int OmpThreadLimit() {
   const char* const value = std::getenv("OMP_NUM_THREADS");
   int threads = 0;  // the first entry of a list such as "4,2"
@@ -21,11 +25,7 @@ int OmpThreadLimit() {
 
 int NetworkThreadCount(const DataPlaneConfig& config, const CpuBudget& budget) {
   if (config.threads > 0) return config.threads;
-  int threads = std::min({budget.cores, config.max_threads, kMaxDefaultThreads});
-  if (budget.quota) {
-    threads = static_cast<int>(std::min<double>(threads, *budget.quota / budget.local_ranks));
-  }
-  return std::max(threads, 1);
+  return std::max(std::min({budget.OwnCores(), config.max_threads, kMaxDefaultThreads}), 1);
 }
 
 int ThreadCount(const DataPlaneConfig& config, const CpuBudget& budget) {

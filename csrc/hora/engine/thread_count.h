@@ -16,6 +16,8 @@ struct CpuBudget {
   int cores = 1;                // in the rank's affinity mask, divided by the ranks that share them
   int local_ranks = 1;          // the ranks that share the quota
   std::optional<double> quota;  // the cgroup's limit, in cores
+
+  int OwnCores() const;  // `cores`, limited by the rank's share of the quota
 };
 
 // Returns the program's own limit, OMP_NUM_THREADS, or the largest int if that is unset or invalid.

@@ -152,7 +152,7 @@ class GroupBuilder {
     rack_ = std::move(*rack);
     const Result<std::vector<SocketAddress>> own = ChooseAddresses(options_.interfaces, store);
     if (!own) return own.error();
-    own_ = *own;
+    group_.own_addresses = *own;
     data_ = options_.security.data.value_or(store.IsLoopback() ? SecurityMode::kChecksum
                                                                : SecurityMode::kTls);
     auto transport = TcpTransport::Listen({.rank = options_.rank,
@@ -166,7 +166,7 @@ class GroupBuilder {
                                            .omits_zeros = options_.omits_zeros});
     if (!transport) return transport.error();
     group_.transport = std::move(*transport);
-    const auto offer = MakeTransportOffer(group_.transport->addresses(), own_.size());
+    const auto offer = MakeTransportOffer(group_.transport->addresses(), own->size());
     if (!offer) return offer.error();
     offer_ = *offer;
     if (options_.local_rank == 0) {
@@ -224,7 +224,7 @@ class GroupBuilder {
     if (options_.local_rank == 0 && !options_.interfaces.empty()) {
       const auto next =
           static_cast<std::size_t>(options_.rank + options_.local_size) % offers.size();
-      WarnAboutUnusedInterfaces(options_.rank, own_, peers->by_interface[next]);
+      WarnAboutUnusedInterfaces(options_.rank, group_.own_addresses, peers->by_interface[next]);
     }
     group_.layout = HostLayout(std::move(sizes));
     group_.racks = Racks::FromLabels(racks);
@@ -293,7 +293,6 @@ class GroupBuilder {
   const TimePoint deadline_;
   SecurityMode data_ = SecurityMode::kTls;
   std::string offer_;
-  std::vector<SocketAddress> own_;  // one per interface
   std::string rack_;
   LocalListener endpoint_;
   std::vector<RankInfo> infos_;

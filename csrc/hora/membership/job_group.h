@@ -63,6 +63,7 @@ struct JobGroup {
   Racks racks;
   std::shared_ptr<Store> store;
   std::shared_ptr<TcpTransport> transport;
+  std::vector<SocketAddress> own_addresses;  // one for each interface that the transport uses
   std::uint64_t generation = 0;
   bool is_recovery = false;  // set by the caller: an elastic job is forming again
 };

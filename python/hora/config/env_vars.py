@@ -126,11 +126,12 @@ def get_seconds(name: str, environ: Mapping[str, str]) -> float:
 def get_value(name: str, environ: Mapping[str, str]) -> str:
     """Returns a variable's value, or its default if unset or invalid (which ``init`` reports)."""
     variable = VARIABLES[name]
-    is_encrypted = name == "HORA_GPU_BACKEND" and get_value("HORA_DATA_PLANE", environ) == "tls"
     try:
-        return variable.read(environ.get(name) or ("auto" if is_encrypted else variable.default))
+        value = variable.read(environ.get(name) or variable.default)
     except ValueError:
-        return variable.default
+        value = variable.default
+    is_flexible = name == "HORA_GPU_BACKEND" and value in (GPU_BACKEND_BY_NETWORK, "prefer-nccl")
+    return "auto" if is_flexible and get_value("HORA_DATA_PLANE", environ) == "tls" else value
 
 
 def checked_value(name: str, environ: Mapping[str, str]) -> str:
@@ -304,6 +305,7 @@ def _check_secret_file(text: str) -> str:
 
 
 REPLACE_GLOO = "HORA_REPLACE_GLOO"
+GPU_BACKEND_BY_NETWORK = "auto on ordinary Ethernet, otherwise prefer-nccl"  # if it is unset
 COMPRESS = "HORA_COMPRESS"
 # The classes of hora.codecs, in lowercase. horarun reads this list without loading the engine.
 CODEC_NAMES = ("bf16", "fp16", "int8", "int4", "onebit", "topk")
@@ -401,10 +403,10 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "`HORA_SECRET_FILE` for its ranks", _addresses),
     ),
     "GPUs": (
-        _engine(_choice("HORA_GPU_BACKEND", "prefer-nccl",
-                        ("auto", "prefer-nccl", "nccl", "staged"),
-                        "the backend for GPU tensors: NCCL, or staging in host memory; auto, the "
-                        "default with `HORA_DATA_PLANE=tls`: NCCL only within hosts")),
+        _engine(_choice("HORA_GPU_BACKEND", "", ("auto", "prefer-nccl", "nccl", "staged"),
+                        "the backend for GPU tensors: NCCL, or staging in host memory; auto, which "
+                        "`HORA_DATA_PLANE=tls` implies: NCCL only within hosts")
+                ._replace(default=GPU_BACKEND_BY_NETWORK)),
         _engine(_switch("HORA_GPU_DETERMINISTIC", "do not fuse separate sums on NCCL, so that "
                         "their rounding is reproducible")),
         _switch("HORA_GPU_ASYNC_COMPLETION", "an NCCL operation of `hora.torch` completes once it "

@@ -69,6 +69,7 @@ class Group(TypedDict):
     waited_for: list[Waits]  # collectives, the longest total first
     waited_for_messages: list[Waits]  # sends and receives
     recent: RecentWaits
+    gpu_backend: str  # the route of GPU tensors and the reason for it; empty before the first one
 
 
 class Link(TypedDict):

@@ -137,7 +137,12 @@ TEST(Config, ReportsTheFirstOfSeveralErrors) {
 }
 
 TEST(Config, ReadsGpuSettings) {
-  EXPECT_EQ(ConfigOf({})->device.backend, "prefer-nccl");
+  EXPECT_EQ(ConfigOf({})->device.backend, "");
+  EXPECT_FALSE(ConfigOf({})->device.requires_tls);
+  EXPECT_TRUE(ConfigOf({{"HORA_DATA_PLANE", "tls"}})->device.requires_tls);
+  EXPECT_EQ(
+      ConfigOf({{"HORA_DATA_PLANE", "tls"}, {"HORA_GPU_BACKEND", "prefer-nccl"}})->device.backend,
+      "auto");
   EXPECT_EQ(ConfigOf({{"HORA_DATA_PLANE", "tls"}})->device.backend, "auto");
   EXPECT_EQ(ConfigOf({{"HORA_DATA_PLANE", "tls"}, {"HORA_GPU_BACKEND", "nccl"}})->device.backend,
             "nccl");

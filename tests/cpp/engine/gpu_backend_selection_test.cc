@@ -33,7 +33,7 @@ void ExpectStaged(const Result<GpuBackendSelection>& selection,
                   const std::string& fallback_reason) {
   ASSERT_TRUE(selection) << selection.error().ToString();
   EXPECT_EQ(selection->backend, GpuBackend::kStaged);
-  EXPECT_EQ(selection->fallback_reason, fallback_reason);
+  EXPECT_EQ(selection->is_fallback ? selection->reason : "", fallback_reason);
 }
 
 void ExpectFailure(const Result<GpuBackendSelection>& selection, StatusCode code,
@@ -44,14 +44,14 @@ void ExpectFailure(const Result<GpuBackendSelection>& selection, StatusCode code
 }
 
 TEST(GpuBackendSelection, SelectsNcclIfEveryRankHasItsOwnGpu) {
-  for (const char* requested : {"auto", "nccl"}) {
+  for (const char* requested : {"", "auto", "nccl"}) {
     for (const int ranks : {1, 4}) {
       std::vector<GpuCapabilities> all_caps;
       for (int rank = 0; rank < ranks; ++rank) all_caps.push_back(CapsOf(rank, requested));
       const auto selection = Select(all_caps);
       ASSERT_TRUE(selection);
       EXPECT_EQ(selection->backend, GpuBackend::kNccl);
-      EXPECT_EQ(selection->fallback_reason, "");
+      EXPECT_FALSE(selection->is_fallback);
     }
   }
 }
@@ -99,6 +99,56 @@ TEST(GpuBackendSelection, UsesNcclAcrossHostsOnlyIfRequested) {
   EXPECT_EQ(selection->backend, GpuBackend::kNccl);
 }
 
+// Returns three ranks that request no backend, on a network that favors staging.
+std::vector<GpuCapabilities> RanksOnEthernet() {
+  std::vector<GpuCapabilities> all_caps = {CapsOf(0, ""), CapsOf(1, ""), CapsOf(2, "")};
+  for (GpuCapabilities& caps : all_caps) caps.network = {true, true, "Ethernet"};
+  return all_caps;
+}
+
+TEST(GpuBackendSelection, StagesOnlyBetweenHostsIfTheNetworkFavorsThatOnAllRanks) {
+  const auto describe = [](std::vector<int> hosts) {
+    return Select(RanksOnEthernet(), std::move(hosts)).value().Describe("NCCL");
+  };
+  EXPECT_EQ(describe({3}), "NCCL");
+  EXPECT_EQ(describe({2, 1}), "NCCL within hosts and host memory between hosts: Ethernet");
+  EXPECT_EQ(describe({1, 1, 1}), "staging through host memory: Ethernet");
+}
+
+TEST(GpuBackendSelection, KeepsNcclIfTheNetworkOfOneRankFavorsThat) {
+  std::vector<GpuCapabilities> all_caps = RanksOnEthernet();
+  all_caps[1].network = {false, true, "few cores"};
+  const GpuBackendSelection on_tcp = Select(all_caps, {2, 1}, RankMap({3, 5, 7})).value();
+  EXPECT_EQ(on_tcp.Describe("NCCL"), "NCCL: on rank 5, few cores");
+  EXPECT_TRUE(on_tcp.nccl_uses_tcp);
+  all_caps[2].network = {false, false, "RDMA"};
+  EXPECT_FALSE(Select(all_caps, {2, 1}).value().nccl_uses_tcp);
+}
+
+TEST(GpuBackendSelection, RequestOverridesTheNetwork) {
+  std::vector<GpuCapabilities> all_caps = RanksOnEthernet();
+  for (GpuCapabilities& caps : all_caps) caps.requested = "prefer-nccl";
+  EXPECT_EQ(Select(all_caps, {2, 1}).value().Describe("NCCL"),
+            "NCCL: HORA_GPU_BACKEND=prefer-nccl is set");
+  all_caps[0].requested = "";
+  EXPECT_TRUE(Select(all_caps).error().message().find("unset on rank 0") != std::string::npos);
+}
+
+TEST(GpuBackendSelection, NeverUsesNcclBetweenHostsIfARankRequiresTls) {
+  for (const std::string requested : {"", "auto", "prefer-nccl", "nccl"}) {
+    std::vector<GpuCapabilities> all_caps = {CapsOf(0, requested), CapsOf(1, requested)};
+    all_caps[1].requires_tls = true;
+    EXPECT_EQ(Select(all_caps).value().backend, GpuBackend::kNccl);
+    const auto selection = Select(all_caps, {1, 1});
+    if (requested == "nccl") {
+      EXPECT_TRUE(selection.error().message().ends_with("Unset one of them"));
+    } else {
+      EXPECT_EQ(selection.value().Describe("NCCL"),
+                "staging through host memory: HORA_DATA_PLANE=tls is set");
+    }
+  }
+}
+
 TEST(GpuBackendSelection, FailsIfARankHasNoGpu) {
   std::vector<GpuCapabilities> all_caps = {CapsOf(0), CapsOf(1), CapsOf(2)};
   all_caps[1].error = "there is no driver; install one";
@@ -133,6 +183,8 @@ TEST(GpuBackendSelection, MessagesUseGlobalRanks) {
 TEST(GpuCapabilities, RoundTripsThroughText) {
   GpuCapabilities caps = CapsOf(3, "nccl", 0);
   caps.error = "one\ntwo";
+  caps.requires_tls = true;
+  caps.network = {false, true, "few cores"};
   const std::string text = caps.ToText();
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();
@@ -141,12 +193,18 @@ TEST(GpuCapabilities, RoundTripsThroughText) {
   EXPECT_EQ(read.nccl_version, 0);
   EXPECT_EQ(read.nccl_error, "libnccl.so.2 is not installed");
   EXPECT_EQ(read.error, "one two");
+  EXPECT_TRUE(read.requires_tls && !read.network.favors_staging && read.network.nccl_uses_tcp);
+  EXPECT_EQ(read.network.reason, "few cores");
 }
 
 TEST(GpuCapabilities, TruncatesLongFields) {
   const std::string large(5000, 'x');
-  const GpuCapabilities caps{
-      .requested = large, .gpu = large, .nccl_version = 1, .nccl_error = large, .error = large};
+  const GpuCapabilities caps{.requested = large,
+                             .gpu = large,
+                             .nccl_version = 1,
+                             .nccl_error = large,
+                             .error = large,
+                             .network = {.reason = large}};
   const std::string text = caps.ToText();
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();
@@ -159,8 +217,8 @@ TEST(GpuCapabilities, RejectsMalformedText) {
   EXPECT_FALSE(GpuCapabilities::FromText(""));
   EXPECT_FALSE(GpuCapabilities::FromText(good.substr(0, good.size() - 1)));
   EXPECT_FALSE(GpuCapabilities::FromText(good + "x"));
-  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n2.28\n\n\n0\n"));
-  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n\n\n\n0\n"));
+  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n2.28\n\n\n0\n0\n0\n0\n\n"));
+  EXPECT_FALSE(GpuCapabilities::FromText("auto\nGPU-0\n\n\n\n0\n0\n0\n0\n\n"));
 }
 
 }  // namespace

@@ -74,6 +74,7 @@ struct DeviceLane::Opened {
   Status nccl_failure HORA_GUARDED_BY(mutex);
   Status lost_results HORA_GUARDED_BY(mutex);
 
+  std::string description;  // of the selected backend
   OwnedStream stream;
   DeviceBuffer scratch;
   std::shared_ptr<StagedBackend> staged;
@@ -182,6 +183,7 @@ Status DeviceLane::Open() {
   }
   is_open_ = true;
   MakeBackends(opening);
+  opening.opened->description = opening.selection.Describe("NCCL");
   LogSelection(opening);
   {
     const MutexLock lock(mutex_);
@@ -240,7 +242,10 @@ std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
 // Reports errors in the result, because the other ranks wait for this rank's capabilities.
 GpuCapabilities DeviceLane::Prepare(Opening& opening) {
   GpuCapabilities caps{.requested = options_.config.backend,
-                       .registers_buffers = options_.config.registers_buffers};
+                       .registers_buffers = options_.config.registers_buffers,
+                       .requires_tls = options_.config.requires_tls};
+  if (caps.requested.empty() && options_.layout.hosts() > 1)
+    caps.network = options_.assess_network();
   const Result<int> index = device_->SelectedOrDefault();
   if (!index) {
     caps.error = index.error().message();
@@ -327,23 +332,19 @@ Status DeviceLane::ReportFailedStart(const Status& error) const {
 
 void DeviceLane::LogSelection(const Opening& opening) const {
   const int rank = options_.global_ranks.Of(options_.rank);
-  const std::string& fallback_reason = opening.selection.fallback_reason;
-  if (opening.selection.backend == GpuBackend::kNccl && options_.layout.hosts() > 1) {
-    LogNcclBetweenHosts(rank);
+  const GpuBackendSelection& selection = opening.selection;
+  if (selection.backend == GpuBackend::kNccl && options_.layout.hosts() > 1) {
+    LogNcclBetweenHosts(rank, {.staging_may_be_faster = selection.nccl_uses_tcp});
   }
   if (options_.rank != 0) return;
-  const std::string what = fmt::format("GPU tensors of {} use ", options_.name);
-  if (opening.selection.backend == GpuBackend::kNccl) {
-    Log(LogLevel::kInfo, rank, what + opening.library->description());
-  } else if (opening.selection.backend == GpuBackend::kHierarchical) {
-    Log(LogLevel::kInfo, rank,
-        fmt::format("{}{} within hosts and host memory between hosts", what,
-                    opening.library->description()));
-  } else if (fallback_reason.empty()) {
-    Log(LogLevel::kInfo, rank, what + "staging through host memory");
-  } else {
-    Log(LogLevel::kWarning, rank, what + "staging through host memory: " + fallback_reason);
-  }
+  const std::string nccl = opening.library == nullptr ? "" : opening.library->description();
+  Log(selection.is_fallback ? LogLevel::kWarning : LogLevel::kInfo, rank,
+      fmt::format("GPU tensors of {} use {}", options_.name, selection.Describe(nccl)));
+}
+
+std::string DeviceLane::description() const {
+  const std::shared_ptr<Opened> opened = this->opened();
+  return opened == nullptr ? "" : opened->description;
 }
 
 Result<std::vector<std::string>> DeviceLane::Exchange(std::string_view local) {

@@ -48,6 +48,7 @@ struct DeviceLaneOptions {
   PreemptionHooks preemption;
   std::shared_ptr<Store> store;  // null on one host, where NCCL's id is sent through `host`
   bool flat = false;             // HORA_BACKEND disables hierarchical collectives
+  std::function<NetworkAssessment()> assess_network;  // called only if the set spans hosts
   std::vector<CollectiveBackend*> across;  // for host memory, one for each column of this rank
 };
 
@@ -111,6 +112,8 @@ class DeviceLane {
   // Returns LaunchLock::Reserve for an operation that is about to be submitted, or null if the rank
   // has other process sets or the lane does not use NCCL yet.
   std::shared_ptr<void> ReserveLaunch() const;
+  // Returns the selected backend and the reason for it, or "" unless the lane is open.
+  std::string description() const;
   // Returns true if an event from Mark was incomplete at the last Mark or Check.
   bool is_busy() const { return marked_.load() != 0; }
   // Blocks until the newest event from Mark completes, the device fails or the deadline passes.

@@ -15,8 +15,9 @@
 namespace hora {
 namespace {
 
-// Chosen so that the six fields and their newlines fit into GpuCapabilities::kBytes.
+// Chosen so that the fields and their newlines fit into GpuCapabilities::kBytes.
 constexpr std::size_t kMaxErrorBytes = 380;
+constexpr std::size_t kMaxReasonBytes = 250;
 constexpr std::size_t kMaxNameFieldBytes = 100;
 
 // Returns `text` as one truncated line.
@@ -89,17 +90,30 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps,
   return fmt::format("the ranks have different versions: {}", GroupsText(versions, global_ranks));
 }
 
+// Returns the first assessment that keeps NCCL, or else that of the first rank.
+NetworkAssessment CombineAssessments(std::span<const GpuCapabilities> all_caps,
+                                     const RankMap& global_ranks) {
+  const auto first = std::ranges::find_if(
+      all_caps, [](const GpuCapabilities& caps) { return !caps.network.favors_staging; });
+  if (first == all_caps.end()) return all_caps.front().network;
+  const int rank = global_ranks.Of(static_cast<int>(first - all_caps.begin()));
+  return {.nccl_uses_tcp = std::ranges::all_of(
+              all_caps, [](const GpuCapabilities& caps) { return caps.network.nccl_uses_tcp; }),
+          .reason = fmt::format("on rank {}, {}", rank, first->network.reason)};
+}
+
 }  // namespace
 
 std::string GpuCapabilities::ToText() const {
-  return fmt::format("{}\n{}\n{}\n{}\n{}\n{:d}\n", ToLine(requested, kMaxNameFieldBytes),
-                     ToLine(gpu, kMaxNameFieldBytes), nccl_version,
-                     ToLine(nccl_error, kMaxErrorBytes), ToLine(error, kMaxErrorBytes),
-                     registers_buffers);
+  return fmt::format(
+      "{}\n{}\n{}\n{}\n{}\n{:d}\n{:d}\n{:d}\n{:d}\n{}\n", ToLine(requested, kMaxNameFieldBytes),
+      ToLine(gpu, kMaxNameFieldBytes), nccl_version, ToLine(nccl_error, kMaxErrorBytes),
+      ToLine(error, kMaxErrorBytes), registers_buffers, requires_tls, network.favors_staging,
+      network.nccl_uses_tcp, ToLine(network.reason, kMaxReasonBytes));
 }
 
 Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
-  std::array<std::string_view, 6> fields;
+  std::array<std::string_view, 10> fields;
   for (std::string_view& field : fields) {
     const std::size_t end = text.find('\n');
     if (end == std::string_view::npos) {
@@ -119,7 +133,17 @@ Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
                          .nccl_version = *version,
                          .nccl_error = std::string(fields[3]),
                          .error = std::string(fields[4]),
-                         .registers_buffers = fields[5] == "1"};
+                         .registers_buffers = fields[5] == "1",
+                         .requires_tls = fields[6] == "1",
+                         .network = {.favors_staging = fields[7] == "1",
+                                     .nccl_uses_tcp = fields[8] == "1",
+                                     .reason = std::string(fields[9])}};
+}
+
+std::string GpuBackendSelection::Describe(std::string_view nccl) const {
+  std::string text(backend == GpuBackend::kStaged ? "staging through host memory" : nccl);
+  if (backend == GpuBackend::kHierarchical) text += " within hosts and host memory between hosts";
+  return reason.empty() ? text : text + ": " + reason;
 }
 
 Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> all_caps,
@@ -127,36 +151,66 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
                                              bool flat) {
   if (Status status = CheckGpus(all_caps, global_ranks); !status.ok())
     return Fail(std::move(status));
-  const auto requests = GroupRanksBy(all_caps, [](const auto& caps) { return caps.requested; });
+  const auto requests = GroupRanksBy(
+      all_caps, [](const auto& caps) { return caps.requested.empty() ? "unset" : caps.requested; });
   if (requests.size() != 1) {
     return Fail(Error(StatusCode::kMismatch,
                       "HORA_GPU_BACKEND differs between ranks: {}; set the same value on all ranks",
                       GroupsText(requests, global_ranks)));
   }
-  const std::string& requested = requests.front().first;
-  if (requested == "staged") return GpuBackendSelection{};
-  const std::string fallback_reason = WhyNcclIsUnusable(all_caps, global_ranks);
-  if (!fallback_reason.empty()) {
-    if (requested != "nccl") return GpuBackendSelection{GpuBackend::kStaged, fallback_reason};
+  const std::string& requested = all_caps.front().requested;
+  std::string reason =
+      requested.empty() ? "" : fmt::format("HORA_GPU_BACKEND={} is set", requested);
+  if (requested == "staged") return GpuBackendSelection{GpuBackend::kStaged, reason};
+  const bool requires_tls = std::ranges::any_of(all_caps, &GpuCapabilities::requires_tls);
+  if (requested == "nccl" && requires_tls && layout.hosts() > 1) {
+    return Fail(
+        Error(StatusCode::kResource,
+              "HORA_GPU_BACKEND=nccl (--gpu-backend) and HORA_DATA_PLANE=tls (--data-plane) "
+              "are set, but NCCL cannot encrypt GPU tensors between hosts. Unset one of them"));
+  }
+  if (const std::string obstacle = WhyNcclIsUnusable(all_caps, global_ranks); !obstacle.empty()) {
+    if (requested != "nccl") return GpuBackendSelection{GpuBackend::kStaged, obstacle, true};
     return Fail(Error(StatusCode::kResource,
                       "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: {}. Set "
                       "HORA_GPU_BACKEND=auto to stage through host memory instead",
-                      fallback_reason));
+                      obstacle));
   }
-  if (requested == "nccl" || requested == "prefer-nccl" || layout.hosts() == 1) {
-    return GpuBackendSelection{GpuBackend::kNccl};
+  if (layout.hosts() == 1) return GpuBackendSelection{GpuBackend::kNccl};
+  if (requires_tls) {
+    reason = "HORA_DATA_PLANE=tls is set";
+  } else if (requested.empty()) {
+    const NetworkAssessment network = CombineAssessments(all_caps, global_ranks);
+    reason = network.reason;
+    if (!network.favors_staging) {
+      return GpuBackendSelection{
+          .backend = GpuBackend::kNccl, .reason = reason, .nccl_uses_tcp = network.nccl_uses_tcp};
+    }
+  } else if (requested != "auto") {
+    return GpuBackendSelection{GpuBackend::kNccl, reason};
   }
   const bool is_hierarchical = layout.size() > layout.hosts() && !flat;
-  return GpuBackendSelection{is_hierarchical ? GpuBackend::kHierarchical : GpuBackend::kStaged};
+  return GpuBackendSelection{is_hierarchical ? GpuBackend::kHierarchical : GpuBackend::kStaged,
+                             reason};
 }
 
-void LogNcclBetweenHosts(int global_rank) {
-  static std::atomic<bool> has_logged{false};
-  if (global_rank != 0 || has_logged.exchange(true)) return;
+void LogNcclBetweenHosts(int global_rank, NcclTraffic traffic) {
+  static std::array<std::atomic<bool>, 2> has_logged{};
+  if (global_rank != 0 || has_logged[traffic.is_partial ? 1 : 0].exchange(true)) return;
+  const char* const tensors =
+      traffic.is_partial
+          ? "all_reduce and broadcast use hora's transport, but the GPU tensors of a "
+            "process group's other calls, such as all_gather, reduce_scatter and send,"
+          : "GPU tensors";
+  const char* const speed =
+      traffic.staging_may_be_faster
+          ? ". That can also be faster than NCCL's TCP transport; `hora test --gpu` times both"
+          : "";
   Log(LogLevel::kWarning, global_rank,
-      "GPU tensors are sent between hosts by NCCL, so this traffic is not encrypted or "
-      "authenticated. To encrypt it, pass --data-plane tls to horarun or set HORA_DATA_PLANE=tls, "
-      "and do not set HORA_GPU_BACKEND");
+      fmt::format("{} are sent between hosts by NCCL, so this traffic is not encrypted or "
+                  "authenticated. To encrypt it, pass --data-plane tls to horarun or set "
+                  "HORA_DATA_PLANE=tls{}",
+                  tensors, speed));
 }
 
 }  // namespace hora

@@ -9,6 +9,7 @@
 #include "hora/base/thread_pool.h"
 #include "hora/engine/resources/autotune.h"
 #include "hora/engine/resources/device_context.h"
+#include "hora/engine/resources/network_assessment.h"
 #include "hora/engine/resources/process_set_network.h"
 #include "hora/engine/resources/send_receipts.h"
 #include "hora/observe/observer.h"
@@ -30,6 +31,7 @@ struct RankResources {
   std::shared_ptr<SendReceipts> receipts;  // null unless the set is a torch.distributed group
   // Returns the failure of the engine's global set, which another set may outlive. May be empty.
   std::function<Status()> job_status;
+  std::function<NetworkAssessment()> assess_network;  // may be empty on a single host
 
   // See SendReceipts::StartOfTimeout.
   TimePoint StartOfTimeout(TimePoint began) const {

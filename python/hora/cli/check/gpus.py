@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from hora._internal.kernel_files import read_kernel_file
 from hora.cli.check.components import Finding
-from hora.config.env_vars import get_value
+from hora.config.env_vars import GPU_BACKEND_BY_NETWORK, get_value
 from hora.probes.gpu_probe import KERNEL_FAILURE
 from hora.probes.gpus import (
     BUILD_WITH_CUDA,
@@ -156,12 +157,52 @@ def _check_nccl(info: GpuInfo, has_driver: bool) -> Finding:
     return Finding(key, part, state, f"not found: {info.nccl_problem}", advice)
 
 
+def _describe_default_backend(environ: Mapping[str, str], ranks: int) -> str:
+    """Returns the choice that this host would make in a job with one rank on each GPU."""
+    if ranks == 0:
+        return GPU_BACKEND_BY_NETWORK
+    try:
+        from hora import _core
+        from hora.launch.ranks.environment import nccl_variables
+        from hora.membership.store import configured_interfaces
+    except ImportError:  # another finding reports that
+        return GPU_BACKEND_BY_NETWORK
+    interfaces = configured_interfaces(environ) or _interfaces_of_default_route()
+    variables = {**environ, **nccl_variables(environ)}
+    variables["HORA_BACKEND"] = get_value("HORA_BACKEND", environ)
+    variables = {
+        name: value.encode(errors="replace").decode()
+        for name, value in variables.items()
+        if name.startswith(("NCCL_", "HORA_BACKEND", "HOME"))
+    }
+    network = _core.assess_network_of_host(interfaces, ranks, variables)
+    if network.favors_staging:
+        choice = "NCCL within each host, and hora's transport between hosts like this one"
+    else:
+        choice = "NCCL, also between hosts, without encryption"
+    return f"default: {choice}: {network.reason}"
+
+
+def _interfaces_of_default_route() -> list[str]:
+    """Returns the interface of the preferred default route for IPv4, if there is one."""
+    routes = (line.split() for line in read_kernel_file("/proc/net/route").splitlines())
+    return [fields[0] for fields in routes if fields[1:2] == fields[7:8] == ["00000000"]][:1]
+
+
 def _check_backend(environ: Mapping[str, str], info: GpuInfo) -> Finding:
     """Describes HORA_GPU_BACKEND. ``setting_findings`` validates the value."""
     key = "gpu_backend"
     part = "GPU backend"
-    backend = environ.get("HORA_GPU_BACKEND") or get_value("HORA_GPU_BACKEND", environ)
-    detail = f"{backend}: {_BACKENDS.get(backend, 'not one of ' + ', '.join(_BACKENDS))}"
+    backend = get_value("HORA_GPU_BACKEND", environ)
+    if backend != GPU_BACKEND_BY_NETWORK:
+        detail = f"{backend}: {_BACKENDS[backend]}"
+    elif given := environ.get("HORA_GPU_BACKEND"):
+        detail = f"{given}: not one of {', '.join(_BACKENDS)}"
+    else:
+        detail = _describe_default_backend(environ, len(info.gpus))
+    is_encrypted = get_value("HORA_DATA_PLANE", environ) == "tls"
+    if is_encrypted and backend in ("auto", "nccl"):
+        detail += "; HORA_DATA_PLANE=tls forbids NCCL between hosts"
     if not info.gpus:
         return Finding(key, part, "absent", f"{detail} (no usable GPU on this host)")
     if backend == "nccl" and info.nccl_version < _OLDEST_NCCL:

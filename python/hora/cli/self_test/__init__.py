@@ -8,7 +8,8 @@ failure detection. ``--json`` prints one object with stable keys:
     figures   {"allreduce_4B_us", "allreduce_64MiB_ms", "allreduce_64MiB_busbw_GBps"}
 
 ``--gpu`` adds the same figures with the prefix "torch_nccl_", the figures "hora_step_ms" and
-"ddp_step_ms", "warnings": [text] and "environment": {name: text}.
+"ddp_step_ms", between hosts "nccl_step_ms" and "staged_step_ms",
+"warnings": [text] and "environment": {name: text}.
 """
 
 from __future__ import annotations

@@ -9,7 +9,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -17,6 +19,7 @@ from torch import nn
 
 import hora.torch as hvd
 from hora.cli.self_test.cases import difference
+from hora.config.env_vars import get_value
 from hora.torch.distributed.nccl_groups import gpu_identity
 
 Checks = Iterator[tuple[str, str]]  # a label, and a failure or ""
@@ -128,21 +131,60 @@ def _log_of_shutdown() -> str:
         return log.read()
 
 
-def start_torch_nccl(device: torch.device) -> str:
-    """Creates a default group of PyTorch's NCCL backend. Returns why that is impossible, or ""."""
-    ranks = hvd.allgather_object(
-        (gpu_identity(device), dist.is_nccl_available()), allow_pickle=False
-    )
+def nccl_obstacle(device: torch.device) -> str:
+    """Returns why the ranks cannot use NCCL, or "". This is a collective."""
+    own = gpu_identity(device), dist.is_nccl_available()
+    ranks = hvd.allgather_object(own, allow_pickle=False)
     if not all(has_nccl for _, has_nccl in ranks):
         return "PyTorch has no NCCL"
-    if len({gpu for gpu, _ in ranks}) < len(ranks):
-        return "ranks share a GPU"
-    dist.init_process_group("nccl", device_id=device)
-    return ""
+    return "ranks share a GPU" if len({gpu for gpu, _ in ranks}) < len(ranks) else ""
+
+
+def can_compare_transports(device: torch.device) -> bool:
+    """Returns whether the job spans hosts, and may use NCCL between them. This is a collective."""
+    is_forbidden = (
+        get_value("HORA_DATA_PLANE", os.environ) == "tls"
+        or get_value("HORA_GPU_BACKEND", os.environ) == "staged"
+    )
+    is_possible = hvd.size() > hvd.local_size() and not is_forbidden
+    return not nccl_obstacle(device) and all(hvd.allgather_object(is_possible, allow_pickle=False))
+
+
+@contextmanager
+def restarted_with(backend: str, device: torch.device) -> Iterator[None]:
+    """Restarts hora with this value of HORA_GPU_BACKEND, and afterward as it was before."""
+
+    def restart() -> None:
+        hvd.shutdown()
+        hvd.init()
+        hvd.set_device(device)
+
+    # The warnings of this backend would not apply to the user's jobs.
+    with mock.patch.dict(os.environ, HORA_GPU_BACKEND=backend, HORA_LOG_LEVEL="error"):
+        restart()
+        yield
+    restart()
+
+
+def mixed_precision_step(device: torch.device) -> Callable[[], None]:
+    """Returns a training step under autocast, whose gradients hora's transport can pack."""
+    batch = torch.randn(_BATCH_SIZE, _WIDTH, device=device)
+    model = _new_model().to(device)
+    optimizer = hvd.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.0), model)
+    dtype = torch.bfloat16 if torch.cuda.is_bf16_supported() else torch.float16
+
+    def step() -> None:
+        optimizer.zero_grad()
+        with torch.autocast("cuda", dtype):
+            loss = model(batch).sum()
+        loss.backward()
+        optimizer.step()
+
+    return step
 
 
 def training_steps(device: torch.device) -> dict[str, Callable[[], None]]:
-    """Returns a step of the same model with "hora" and with "ddp". Needs ``start_torch_nccl``."""
+    """Returns a step of the same model with "hora" and with "ddp". Needs a default group."""
     batch = torch.randn(_BATCH_SIZE, _WIDTH, device=device)
 
     def step(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

@@ -182,7 +182,9 @@ class Report:
         if self.figures.keys() >= _FIGURES:  # Those of PyTorch's NCCL backend arrive earlier.
             has_reference = "torch_nccl_allreduce_64MiB_busbw_GBps" in self.figures
             reference = f"; {TORCH_NCCL}: {self._speed('torch_nccl_')}" if has_reference else ""
-            self.add(SPEED, PASSED, self._speed() + reference + self._step_times())
+            self.add(
+                SPEED, PASSED, self._speed() + reference + self._step_times() + self._transports()
+            )
 
     def _step_times(self) -> str:
         if "ddp_step_ms" not in self.figures:
@@ -190,6 +192,15 @@ class Report:
         return (
             f"; a training step in {self.figures['hora_step_ms']:.1f} ms, "
             f"with DDP in {self.figures['ddp_step_ms']:.1f} ms"
+        )
+
+    def _transports(self) -> str:
+        if "staged_step_ms" not in self.figures:
+            return ""
+        return (
+            f"; between hosts, a step under autocast in {self.figures['nccl_step_ms']:.1f} ms with "
+            f"--gpu-backend prefer-nccl, and in {self.figures['staged_step_ms']:.1f} ms on hora's "
+            "transport (--data-plane tls)"
         )
 
     def _speed(self, prefix: str = "") -> str:

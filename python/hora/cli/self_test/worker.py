@@ -209,9 +209,10 @@ def check_late_rank(delay_s: float, device: torch.device) -> None:
 
 def check_torch_nccl(device: torch.device) -> None:
     """Checks hora beside PyTorch's NCCL backend, and measures that backend."""
-    if reason := gpu_checks.start_torch_nccl(device):
+    if reason := gpu_checks.nccl_obstacle(device):
         send_from_rank_0("skipped", part=TORCH_NCCL, text=reason)
         return
+    dist.init_process_group("nccl", device_id=device)
     _report_checks(TORCH_NCCL, gpu_checks.check_beside_torch_nccl(device))
     _measure_allreduce("torch_nccl_", lambda each: dist.all_reduce(each, dist.ReduceOp.MAX), device)
     for name, step in gpu_checks.training_steps(device).items():
@@ -228,11 +229,18 @@ def _report_checks(part: str, checks: gpu_checks.Checks, *notes: str) -> None:
 
 
 def measure(device: torch.device) -> None:
-    """Measures allreduce latency and bandwidth."""
+    """Measures allreduce latency and bandwidth, and both transports for GPUs between hosts."""
 
     def allreduce(tensor: torch.Tensor) -> None:
         hvd.allreduce_(tensor, name=f"self_test.figure.{tensor.numel()}", op=hvd.Max)
 
+    if device.type == "cuda" and gpu_checks.can_compare_transports(device):
+        for name, backend in (("nccl", "prefer-nccl"), ("staged", "auto")):
+            with gpu_checks.restarted_with(backend, device):
+                step = gpu_checks.mixed_precision_step(device)
+                step()  # The first step has no overlap.
+                seconds = _seconds_per_call(step, device, _LARGE_CALLS)
+                send_from_rank_0("figure", name=f"{name}_step_ms", value=seconds * 1e3)
     _measure_allreduce("", allreduce, device)
 
 

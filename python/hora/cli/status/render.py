@@ -43,6 +43,8 @@ def render(snapshot: Snapshot, width: int, *, with_stacks: bool, shows_all: bool
     if snapshot.racks:
         racks = escape(_racks(snapshot.racks))
         lines.append(racks if shows_all else _shortened(racks, width))
+    for paragraph in _gpu_backends(snapshot)[: None if shows_all else _MAX_PARAGRAPHS]:
+        lines += textwrap.wrap(escape(paragraph), width, break_on_hyphens=False)
     is_summary = len(snapshot.ranks) > _MAX_RANK_ROWS and not shows_all
     groups = _summarized(snapshot) if is_summary else [[each] for each in snapshot.ranks]
     lines += _table([_HEADINGS, *map(_row, groups)], "<<>>>>", width)
@@ -74,6 +76,18 @@ def _racks(racks: Sequence[RackStatus]) -> str:
     labels = [rack.label or "no label" for rack in racks]
     named = (f"{label} ({names})" for label, names in zip(labels, hosts, strict=True))
     return f"{_count(len(racks), 'rack')}: {', '.join(named)}"
+
+
+def _gpu_backends(snapshot: Snapshot) -> list[str]:
+    """Returns one sentence for each backend, which names its groups if there are several."""
+    groups = defaultdict(list)
+    for name, backend in snapshot.gpu_backends.items():
+        groups[backend].append(name if name.startswith("process set ") else f"group '{name}'")
+    sentences = []
+    for backend, (first, *others) in groups.items():
+        owners = f" of {first}" + (f" and {len(others)} more" if others else "")
+        sentences.append(f"GPU tensors{owners if len(groups) > 1 else ''} use {backend}")
+    return sentences
 
 
 def _named_ranks(snapshot: Snapshot) -> list[int]:

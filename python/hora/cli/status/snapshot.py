@@ -74,6 +74,7 @@ class Snapshot:
     ranks: list[RankStatus]
     racks: list[RackStatus] = field(default_factory=list)  # empty if the job has one rack
     progress: Progress = field(default_factory=Progress)
+    gpu_backends: dict[str, str] = field(default_factory=dict)  # by the name of the group
 
     def as_json(self, with_stacks: bool) -> dict[str, Any]:
         """Returns the object that ``--json`` prints."""
@@ -111,6 +112,12 @@ def take_snapshot(
         ranks=[_status_of(each) for each in entries],
         racks=_racks(reports),
         progress=progress,
+        gpu_backends={
+            group["name"]: group["gpu_backend"]
+            for report in reversed(reports)
+            for group in report["groups"]
+            if group.get("gpu_backend")  # the job may run an earlier version
+        },
     )
 
 

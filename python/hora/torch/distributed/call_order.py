@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -72,6 +73,11 @@ class CallOrder:
                     if first.is_deferred:  # another thread may have started the call
                         self._start_first()
         return True
+
+    def wait_for_all(self) -> None:
+        """Waits for all earlier collectives. For CUDA tensors, the current stream then waits."""
+        self.start_deferred(None)
+        self._calls.advance_conflicting([(0, sys.maxsize, True)], None)
 
     def _first(self) -> DeferredWork | None:
         with self._lock:

@@ -35,6 +35,10 @@ class DeviceForwarding(Collectives):
         """Returns the device group if it serves ``device``, else None."""
         return self.device_group if self._is_forwarded(device) else None
 
+    def _forward(self, group: Any, method: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Makes a call on the ``group`` that ``device_group_for`` has returned."""
+        return getattr(group, method)(*args, **kwargs)
+
     def _is_forwarded(self, device: torch.device | str) -> bool:
         return self.device_group is not None and any(
             torch.device(device).type == each.type for each in self.device_group._device_types
@@ -99,7 +103,7 @@ def _routed(method: str, on_hora: Callable[..., Any]) -> Callable[..., Any]:
         group = self.device_group_for(method, (*args, *kwargs.values()) if kwargs else args)
         if group is None:
             return on_hora(self, *args, **kwargs)
-        return getattr(group, method)(*args, **kwargs)
+        return self._forward(group, method, args, kwargs)
 
     return call
 

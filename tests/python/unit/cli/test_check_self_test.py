@@ -132,6 +132,15 @@ def test_gpu_report_compares_with_torch_nccl_where_possible(has_torch_nccl):
     assert (TORCH_NCCL in report.verdicts[-2].detail) is has_torch_nccl
 
 
+def test_gpu_report_shows_both_transports_between_hosts():
+    report = Report(on_gpu=True)
+    for name, value in (("nccl_step_ms", 80), ("staged_step_ms", 40)):
+        feed(report, {"kind": "figure", "rank": 0, "name": name, "value": value})
+    feed(report, *figures())
+    detail = report.verdicts[-1].detail
+    assert "80.0 ms with --gpu-backend prefer-nccl, and in 40.0 ms on hora's transport" in detail
+
+
 @pytest.mark.parametrize("as_json", [False, True])
 def test_gpu_report_shows_the_fallback_from_nccl_and_the_options(as_json, monkeypatch, capsys):
     warning = "GPU tensors of process set 0 use staging through host memory: rank 0 has no NCCL"

@@ -153,6 +153,7 @@ def test_json_has_stable_keys():
         "blocking_ranks": [],
         "ranks": [rank],
         "racks": [],
+        "gpu_backends": {},
         "progress": {"state": "unknown", "idle_ranks": []}
         | dict.fromkeys(["idle_s", "recent_s", "calls_per_s", "earlier_calls_per_s"]),
     }

@@ -199,7 +199,23 @@ def test_check_passes_with_full_gpu_support(monkeypatch):
     assert found["gpus"].detail == "1 visible; CUDA 13.0, driver 13.0"
     assert found["gpu_0"].detail == "Chip, 144384 MiB, compute 9.0, GPU-0"
     assert found["nccl"].detail == "2.28.9 (/nccl)"
-    assert found["gpu_backend"].detail.startswith("prefer-nccl: NCCL, also between hosts")
+    assert found["gpu_backend"].detail.startswith("default: NCCL")
+
+
+@pytest.mark.parametrize(
+    ("environ", "ending"),
+    [
+        ({"NCCL_NET": "IB"}, "also between hosts, without encryption: NCCL_NET=IB is set"),
+        ({"HORA_NETWORK_INTERFACES": "127.0.0.0/8"}, ": lo is a virtual interface"),
+        ({"HORA_BACKEND": "gloo"}, ": HORA_BACKEND=gloo is set"),
+        ({"HORA_GPU_BACKEND": "prefer-nccl"}, "otherwise staged"),
+        ({"HORA_GPU_BACKEND": "prefer-nccl", "HORA_DATA_PLANE": "tls"}, "NCCL between hosts"),
+    ],
+)
+def test_check_shows_the_backend_between_hosts_and_its_reason(monkeypatch, environ, ending):
+    only_tcp = {"NCCL_NET_PLUGIN": "none", "NCCL_IB_DISABLE": "1", "NCCL_MNNVL_ENABLE": "0"}
+    found = findings_by_key(monkeypatch, READY, environ=only_tcp | environ)
+    assert found["gpu_backend"].detail.endswith(ending)
 
 
 def test_check_suggests_reinstalling_a_build_without_cuda(directory, monkeypatch):
