@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import gc
 import sys
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -94,7 +96,26 @@ def test_checksums_that_differ_in_the_last_call_cause_a_warning(hvd, tmp_path):
         hvd.save_on_primary({}, tmp_path / "model.pt")
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_only_a_head_with_a_plain_optimizer_may_have_drifted_apart(hvd, is_wrapped):
+    gc.collect()  # the optimizers of earlier tests
+    call, head = hvd.data_parallel(nn.Linear(4, 3).cuda()), nn.Linear(3, 1).cuda()
+    optimizer, inputs = torch.optim.SGD(head.parameters(), 0.1), torch.randn(8, 4).cuda()
+    if is_wrapped:
+        optimizer = hvd.wrap_optimizer(optimizer, head)
+    with torch.no_grad():
+        features = call(inputs)
+    head(features).sum().backward()
+    optimizer.step()
+    head.weight.data += hvd.rank()
+    head(call(inputs)).sum().backward()
+    call(inputs)
+    with pytest.raises(hvd.MismatchError, match="gradient") if is_wrapped else nullcontext():
+        next_call(hvd)
+
+
 def test_labels_that_differ_raise_two_calls_later(hvd):
+    gc.collect()  # the optimizers of earlier tests
     call, inputs = hvd.data_parallel(nn.Linear(4, 3).cuda()), torch.randn(8, 4).cuda()
     labels = (torch.arange(8) + hvd.rank()).cuda() % 3
     nn.functional.cross_entropy(call(inputs), labels).backward()

@@ -50,6 +50,7 @@ INSTALLERS = {
     "optimizer_steps": lambda x: x.patch_steps(unused),
     "rendezvous_handlers": lambda x: x.patch_rendezvous_handlers(),
     "restart_init": lambda x: x.patch_init_process_group(),
+    "state_loading": lambda x: x.patch_state_loading(unused),
     "unsupported_torch": lambda x: (x.warn_on_first_gloo_group(""), x.reject_backend_name("")),
     "untested_torch": lambda x: x.fall_back_on_failure(False),
 }

@@ -148,10 +148,11 @@ def test_transposed_tensor_of_any_dtype_is_compared(hvd, name):
         generator = torch.Generator().manual_seed(seed)
         values = torch.randint(2 if name == "bool" else 64, (96, 80), generator=generator)
         dtype = getattr(torch, name)
-        return (values.byte().view(dtype) if "float4" in name else values.to(dtype)).t()
+        return (values.byte().view(dtype) if "float4" in name else values.to(dtype)).t().conj()
 
     model, inputs = nn.Identity(), torch.ones(4)
     model.register_buffer("frozen", create(0))
+    model.register_buffer("contiguous", create(0).t())
     call = hvd.data_parallel(lambda x, table: model(x), in_dims=(0, None))
     call_times(call, 4, inputs, create(0))
     with pytest.raises(hvd.MismatchError, match="argument table has other values"):

@@ -331,7 +331,7 @@ def _select(tensor: torch.Tensor, selection: slice) -> torch.Tensor:
         elements = tensor.view(-1)[selection]
     else:
         indices = torch.arange(*selection.indices(tensor.numel()), device=tensor.device)
-        if tensor.is_complex() or tensor.is_neg():
+        if tensor.is_conj() or tensor.is_neg() or tensor.itemsize not in _INTEGERS:
             elements = tensor.take(indices)
         else:  # take lacks float8 and the wide unsigned integers
             elements = tensor.view(_INTEGERS[tensor.itemsize]).take(indices).view(tensor.dtype)

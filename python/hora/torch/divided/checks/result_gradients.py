@@ -2,9 +2,10 @@
 
 A backward pass records a sketch of each gradient, which the next call sends with its results.
 
-Nondeterministic kernels round differently on each rank. A head outside the call that no optimizer
-averages can then drift apart by any amount. Once a comparison has shown rounding, the gradients of
-those models are therefore no longer compared.
+A head outside the call that no optimizer averages can drift apart by any amount, if the ranks round
+differently. The comparison therefore ends once it has shown rounding. It also pauses while a plain
+optimizer trains such a head with the nondeterministic kernels of a GPU, which may precede the first
+gradient of a result.
 """
 
 from __future__ import annotations
@@ -12,14 +13,18 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
+from torch.utils.weak import WeakIdKeyDictionary
 
 from hora.core.ops import reset_count
 from hora.torch.divided.checks.equal_values import Rows, Summary, difference_error
 from hora.torch.divided.checks.fingerprints import sketch_of, weighted_sum
 from hora.torch.divided.checks.schedule import Counts
+from hora.torch.divided.optimizers import divided_models, hooked_parameters, parameters_of
+from hora.torch_patches.dynamo import never_compile
+from hora.torch_patches.optimizer_steps import patch_steps
 
 # Both are relative to the norm of a gradient.
 _TOLERANCE = 0.1
@@ -43,6 +48,8 @@ class _Record(NamedTuple):
 
 
 _records: list[_Record] = []  # the threads of autograd append to it
+# Whether each optimizer that has taken a step has a head that may drift.
+_may_drift: Any = WeakIdKeyDictionary()
 
 
 def record(
@@ -52,6 +59,8 @@ def record(
     present = [each for each in gradients if each is not None and _is_readable(each)]
     if not present or any(each.has_rounded_gradients for each in counts):
         return
+    if any(_may_drift.values()) and not torch.are_deterministic_algorithms_enabled():
+        return
     device = present[0].device
     sketch = sketch_of([each for each in present if each.device == device])
     event = torch.cuda.current_stream(device).record_event() if sketch.is_cuda else None
@@ -60,6 +69,7 @@ def record(
 
 def take_summaries() -> list[Summary]:
     """Returns at most one summary, of all gradients that were recorded since the last call."""
+    patch_steps(_after_step)
     taken = [_records.pop(0) for _ in range(len(_records))]
     records = [each for each in taken if each.counts[0].group == reset_count()]
     if not records:
@@ -89,6 +99,16 @@ def _check(subject: str, counts: Sequence[Counts], rows: Rows, _is_late: bool) -
     if 0 < max(distances) <= _ROUNDING:
         for each in counts:
             each.has_rounded_gradients = True
+
+
+@never_compile
+def _after_step(optimizer: torch.optim.Optimizer) -> None:
+    if optimizer not in _may_drift:
+        parameters = parameters_of(optimizer) if hasattr(optimizer, "param_groups") else []
+        if on_gpu := {id(each) for each in parameters if each.is_cuda}:
+            on_gpu -= hooked_parameters()
+            on_gpu -= {id(each) for model in list(divided_models) for each in model.parameters()}
+        _may_drift[optimizer] = bool(on_gpu)
 
 
 def _is_readable(gradient: torch.Tensor) -> bool:
