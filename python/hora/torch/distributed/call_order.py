@@ -77,7 +77,8 @@ class CallOrder:
     def wait_for_all(self) -> None:
         """Waits for all earlier collectives. For CUDA tensors, the current stream then waits."""
         self.start_deferred(None)
-        self._calls.advance_conflicting([(0, sys.maxsize, True)], None)
+        all_memory = (1, sys.maxsize, True)  # a range that starts at 0 counts as empty
+        self._calls.advance_conflicting([all_memory], None)
 
     def _first(self) -> DeferredWork | None:
         with self._lock:
