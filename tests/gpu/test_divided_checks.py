@@ -102,7 +102,7 @@ def test_only_a_head_with_a_plain_optimizer_may_have_drifted_apart(hvd, is_wrapp
     call, head = hvd.data_parallel(nn.Linear(4, 3).cuda()), nn.Linear(3, 1).cuda()
     optimizer, inputs = torch.optim.SGD(head.parameters(), 0.1), torch.randn(8, 4).cuda()
     if is_wrapped:
-        optimizer = hvd.wrap_optimizer(optimizer, head)
+        optimizer = hvd.wrap_optimizer(optimizer, head, check_replicas=False)
     with torch.no_grad():
         features = call(inputs)
     head(features).sum().backward()

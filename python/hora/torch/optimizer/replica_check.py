@@ -79,7 +79,7 @@ def exceeds_rounding(tensor: torch.Tensor, name: str, process_set: ProcessSet) -
     if not own.is_floating_point():
         return True
     norms = []
-    for chunk in own.reshape(-1).split(_CHUNK):
+    for chunk in torch.split(own.reshape(-1), _CHUNK):
         values = chunk.to(torch.float32, copy=True).nan_to_num_(0.0, 0.0, 0.0)
         largest = allreduce_(values.clone(), name=name, op=ReduceOp.MAX, process_set=process_set)
         pair = largest.sub_(values), values

@@ -86,7 +86,7 @@ def sample_fingerprints(value: Any, number: int) -> Sequence[float | GpuSample]:
         if isinstance(value, torch.Tensor):
             return [_of_sample(value, number)]
         found = list(_of_any(value, _MAX_DEPTH, number))
-        on_host = _combined([each for each in found if not isinstance(each, GpuSample)])
+        on_host = float(_combined([each for each in found if not isinstance(each, GpuSample)]))
         if not (samples := [each for each in found if isinstance(each, GpuSample)]):
             return [on_host]
         elements = torch.cat([each.elements.to(samples[0].elements.device) for each in samples])
@@ -136,9 +136,10 @@ def as_numbers(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.view(torch.uint8) if tensor.dtype is _PACKED_DTYPE else tensor
 
 
-def _combined(fingerprints: Sequence[Any]) -> Any:
+def _combined(fingerprints: Sequence[Any]) -> Fingerprint:
     if len(fingerprints) <= 1:
-        return fingerprints[0] if fingerprints else 0.0
+        first: Fingerprint = fingerprints[0] if fingerprints else 0.0
+        return first
     if isinstance(fingerprints[0], torch.Tensor):
         return weighted_sum(torch.stack([x.to(fingerprints[0].device) for x in fingerprints]))
     return weighted_sum(torch.tensor(fingerprints, dtype=torch.float64, device="cpu")).item()
