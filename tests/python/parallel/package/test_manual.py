@@ -201,6 +201,7 @@ EXPECTATIONS = {
 DIVIDED_RESULTS = {
     "def compute_loss": "compute_loss(tokens)",
     "def detect": "boxes",
+    "def packed_loss": "packed_loss(tokens)",
     "def total_loss": "model.head.weight",
     "= lstm(": "outputs, state",
     "= encoder(": "scores",
