@@ -85,7 +85,7 @@ class DatasetCheck:
         summaries = _Summaries(source, indices)
         if not parts.num_workers:
             return summaries[0]
-        loader = DataLoader(
+        loader: DataLoader[Any] = DataLoader(
             summaries,  # type: ignore[arg-type]
             batch_size=None,
             sampler=[0],
