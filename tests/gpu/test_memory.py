@@ -11,6 +11,7 @@ import torch
 
 pytestmark = pytest.mark.depends_on_backend
 ELEMENTS = 1 << 20
+ROWS = 1 << 12  # of a strided tensor, which the simulator copies slowly
 DELAY_CYCLES = 20_000_000
 # A race on a real GPU shows only with some timings. The simulator finds it in the first iteration.
 ITERATIONS = 4 if "CUDA_SIMULATOR_DIRECTORY" in os.environ else 30
@@ -53,6 +54,41 @@ def test_input_stays_valid_while_another_stream_waits(hvd):
         poison_free_memory()
         side.synchronize()
         assert (kept == total(hvd)).all()
+
+
+def reduce_column(hvd):
+    return hvd.allreduce_async_(torch.ones(ROWS, 2, device="cuda")[:, 0], op=hvd.Sum)
+
+
+def reduce_columns(hvd):
+    columns = list(torch.ones(ROWS, 2, device="cuda").t())
+    return hvd.grouped_allreduce_async_(columns, op=hvd.Sum)
+
+
+@pytest.mark.parametrize("start", [reduce_column, reduce_columns])
+def test_copy_to_a_released_strided_tensor_leaves_new_tensors_unchanged(hvd, start):
+    side = torch.cuda.Stream()
+    for _ in range(2):  # on a real GPU, the first one waits while it loads the kernels
+        torch.cuda.empty_cache()
+        handle = start(hvd)
+        with torch.cuda.stream(side):
+            torch.cuda._sleep(DELAY_CYCLES // 2)
+            handle.wait()
+        del handle
+        unrelated = [torch.full((ROWS, 2), -1.0, device="cuda") for _ in range(2)]
+        torch.cuda.synchronize()
+        assert all((tensor == -1).all() for tensor in unrelated)
+        del unrelated
+
+
+def test_second_wait_orders_its_stream_after_the_copy_of_the_first(hvd):
+    side = torch.cuda.Stream()
+    for _ in range(2):
+        handle = reduce_column(hvd)
+        with torch.cuda.stream(side):
+            torch.cuda._sleep(DELAY_CYCLES // 2)
+            handle.wait()
+        assert (handle.wait() == hvd.size()).all()
 
 
 def test_dropped_handles_complete(hvd):

@@ -31,15 +31,10 @@ std::vector<Orphan>& Orphans() {
   return *orphans;
 }
 
-// Calls Tensor.record_stream, because the tensors may be freed while another stream reads them.
-void RecordOnStream(py::handle operand) {
+// Calls Tensor.record_stream, because the tensors may be freed while another stream uses them.
+void RecordOnStream(py::handle tensors) {
   const py::object& record = GetCudaCallbacks().record;
-  if (!record || !operand || operand.is_none()) return;
-  if (!PyTuple_Check(operand.ptr())) {
-    record(operand);
-    return;
-  }
-  for (const py::handle tensor : operand) record(tensor);
+  if (record && tensors && !tensors.is_none()) record(tensors);
 }
 
 // An operation that was in flight when the group failed has no event, so the GPU may use its memory
@@ -147,13 +142,21 @@ bool BoundHandle::IsDone() const {
   return handle_->done() && (device_ == nullptr || device_->IsPast(handle_->outcome().on_device));
 }
 
-void BoundHandle::Wait(std::optional<double> timeout_seconds) {
+std::optional<int> BoundHandle::gpu() const {
+  return device_ == nullptr ? std::nullopt : std::optional(device_->index());
+}
+
+void BoundHandle::Wait(std::optional<double> timeout_seconds, py::handle result) {
   if (!handle_->done() && !WaitUntilDone(*set_, *handle_, DeadlineAfter(timeout_seconds))) {
     Raise(Error(StatusCode::kTimeout,
                 "wait for '{}' timed out after {} s; the operation is still pending, wait again",
                 handle_->name(), *timeout_seconds));
   }
-  if (device_ != nullptr) FollowOnStream();
+  if (device_ != nullptr) {
+    FollowOnStream();
+    // After the first wait, only the caller has the outputs.
+    if (!input_ && result && !device_->is_on_submitter()) RecordOnStream(result);
+  }
   input_ = output_ = py::object();
   RaiseIfError(handle_->status());
 }

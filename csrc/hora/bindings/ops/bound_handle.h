@@ -46,13 +46,14 @@ class BoundHandle {
   BoundHandle& operator=(const BoundHandle&) = delete;
 
   const Handle& handle() const { return *handle_; }
+  std::optional<int> gpu() const;  // the index; nullopt for CPU tensors
   // Returns true if Wait would not block and the GPU has finished the operation too.
   bool IsDone() const;
 
   // Blocks until the handle is done, makes the current CUDA stream wait for the operation, and
   // releases the tensors. Raises the operation's error, WaitTimeoutError, or an exception from a
-  // signal handler.
-  void Wait(std::optional<double> timeout_seconds);
+  // signal handler. The memory of `result` is not reused before that stream has finished with it.
+  void Wait(std::optional<double> timeout_seconds, pybind11::handle result = {});
 
   // Makes the current stream wait for the operation, whose handle must be done. Returns the
   // operation's event, or null on the CPU. `known` is an event that the stream already waits for.

@@ -52,7 +52,7 @@ std::optional<double> TimeoutSeconds(py::handle timeout) {
 py::object WaitForResult(HandleObject& self, py::handle timeout) {
   std::optional<ProfilerRange> range;
   if (self.is_profiled) range.emplace("wait", self.handle().name());
-  self.bound.Wait(TimeoutSeconds(timeout));
+  self.bound.Wait(TimeoutSeconds(timeout), self.result);
   return self.result;
 }
 
@@ -80,6 +80,7 @@ void AddHandleType(py::module_& module) {
       .def("done", is_done)
       .def("poll", is_done)
       .def("completed", [](const HandleObject& self) { return self.handle().done(); })
+      .def("_gpu", [](const HandleObject& self) { return self.bound.gpu(); })
       .def("gathered", &GatheredOf)
       .def("last_joined", &LastJoined)
       .def("source", [](const HandleObject& self) { return self.handle().outcome().source; })

@@ -16,7 +16,7 @@ namespace hora::bindings {
 struct CudaCallbacks {
   pybind11::object current_stream;  // (device) -> the native stream as an integer
   pybind11::object allocate;        // (device, bytes, stream) -> a uint8 tensor on that stream
-  pybind11::object record;          // (tensor): records that the current stream uses it
+  pybind11::object record;          // (tensors): records that the current stream uses them
   pybind11::object empty_cache;     // (device): frees cached memory; may be None
   pybind11::object launch_needs;    // () -> the fields of LaunchNeeds; may be None
 };

@@ -36,7 +36,9 @@ class StreamSync {
   // Returns true if the event has completed or the device has failed.
   bool IsPast(const EventPool::Lease& event) const;
 
+  int index() const { return index_; }
   DeviceStream stream_now() const;
+  bool is_on_submitter() const { return stream_now() == submitted_on_; }
   DeviceRuntime& runtime() const { return *runtime_; }
 
  private:

@@ -9,6 +9,7 @@ import torch
 from hora import _core, runtime
 from hora.core.worker_topology import is_topology_expected
 from hora.errors import UsageError
+from hora.torch.operations.tensors import has_own_memory
 
 __all__ = ["device", "record_current_stream", "set_device"]
 
@@ -78,10 +79,20 @@ def receiving_gpu() -> torch.device:
     return torch.device("cuda", next(used, own.index))
 
 
-def record_current_stream(tensor: torch.Tensor) -> None:
-    """Prevents reuse of a CUDA tensor's memory until the current stream's pending work is done."""
-    if tensor.is_cuda:
-        tensor.record_stream(torch.cuda.current_stream(tensor.device))
+def record_current_stream(tensors: object) -> None:
+    """Prevents reuse of the memory of CUDA tensors until the current stream has finished with it.
+
+    Takes a tensor, or nested lists and tuples. Ignores other objects.
+    """
+    if isinstance(tensors, list | tuple):
+        for each in tensors:
+            record_current_stream(each)
+    elif isinstance(tensors, torch.Tensor) and tensors.is_cuda:
+        if tensors.is_sparse:
+            record_current_stream((tensors._indices(), tensors._values()))
+        elif has_own_memory(tensors):
+            with torch._C.DisableTorchFunctionSubclass():
+                tensors.record_stream(torch.cuda.current_stream(tensors.device))
 
 
 def _parse_device(spec: int | str | torch.device | None) -> torch.device:

@@ -11,6 +11,7 @@ from typing_extensions import Self, TypeVar
 
 from hora import _core
 from hora.errors import HoraError, UsageError
+from hora.torch.operations.devices import record_current_stream
 
 __all__ = ["Handle", "poll", "synchronize", "wait_all"]
 
@@ -30,8 +31,10 @@ class Handle(_core.Handle, Generic[T]):
     negotiated the operation and it is enqueued, and then makes the current stream wait for it. The
     result is thus immediately usable on the stream that called ``wait``; another stream must
     synchronize with that stream or call ``wait`` itself. The tensors may be released at any time:
-    their memory is not reused until the GPU has finished the operation. In an elastic job, or with
-    ``HORA_GPU_ASYNC_COMPLETION=0``, ``wait`` blocks until the GPU has finished.
+    their memory is not reused until the GPU has finished the operation. As for a kernel, call
+    ``record_stream`` on a tensor that was allocated on another stream than the submitting one. In
+    an elastic job, or with ``HORA_GPU_ASYNC_COMPLETION=0``, ``wait`` blocks until the GPU has
+    finished.
     """
 
     __slots__ = ()
@@ -72,10 +75,37 @@ class Handle(_core.Handle, Generic[T]):
         return f"<Handle '{self.name}' {'done' if self.done() else 'pending'}>"
 
 
+class Epilogue:
+    """The kernels that the first ``wait`` of a handle enqueues, such as a copy to a strided tensor.
+
+    They run on the waiting stream, which may differ from those of the tensors and of later waits.
+    """
+
+    __slots__ = ("_event",)
+
+    def __init__(self) -> None:
+        self._event: torch.cuda.Event | None = None
+
+    def order(self, handle: _core.Handle, result: object) -> None:
+        """Makes ``result`` usable on the current stream. The first call must follow the kernels."""
+        if (gpu := handle._gpu()) is None:
+            return
+        stream = torch.cuda.current_stream(gpu)
+        if self._event is None:
+            self._event = stream.record_event()
+        else:
+            stream.wait_event(self._event)
+        record_current_stream(result)
+
+    def is_pending(self) -> bool:
+        """Returns whether the GPU has yet to finish kernels that have been enqueued."""
+        return self._event is not None and not self._event.query()  # type: ignore[no-untyped-call]
+
+
 class _MappedHandle(Handle[T]):
     """A handle whose result ``finish`` computes after the operation has completed."""
 
-    __slots__ = ("_finish", "_lock", "_mapped_result")
+    __slots__ = ("_epilogue", "_finish", "_lock", "_mapped_result")
 
     def __new__(cls, other: Handle[Any], finish: Callable[[], T]) -> _MappedHandle[T]:
         return super().__new__(cls, other)
@@ -83,6 +113,7 @@ class _MappedHandle(Handle[T]):
     def __init__(self, other: Handle[Any], finish: Callable[[], T]) -> None:
         self._finish: Callable[[], T] | None = finish  # runs once
         self._mapped_result: T | None = None
+        self._epilogue = Epilogue()
         self._lock = threading.Lock()
 
     def wait(self, timeout: float | None = None) -> T:
@@ -92,7 +123,14 @@ class _MappedHandle(Handle[T]):
             if self._finish is not None:
                 self._mapped_result = self._finish()
                 self._finish = None
+            self._epilogue.order(self, self._mapped_result)
         return cast(T, self._mapped_result)
+
+    def done(self) -> bool:
+        """See ``Handle.done``."""
+        return super().done() and not self._epilogue.is_pending()
+
+    poll = done
 
 
 def _require_handle(handle: Handle[T]) -> Handle[T]:

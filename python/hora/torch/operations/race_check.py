@@ -19,7 +19,8 @@ from hora import _core, runtime
 from hora._internal.script_warnings import warn
 from hora.config.env_vars import get_value
 from hora.errors import HoraError, UsageError
-from hora.torch.operations.handle import Handle
+from hora.torch.operations.devices import record_current_stream
+from hora.torch.operations.handle import Epilogue, Handle
 from hora.torch.operations.tensor_lists import read_all, to_host_all
 from hora.torch.operations.tensors import bytes_of
 from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, op_label
@@ -49,6 +50,7 @@ class _Borrow:
         """Returns a scalar that says whether the values have changed. Does not wait for a GPU."""
         if self._is_reallocated():
             return torch.tensor(True, device="cpu")
+        record_current_stream((self._tensor, self._before, self.copy))
         now, before, result = map(bytes_of, (self._tensor, self._before, self.copy))
         if now.is_cuda:
             return (now != before).any() & (now != result).any()
@@ -86,6 +88,7 @@ class _CheckedHandle(Handle[Any]):
         self._inner = inner
         self._borrows = borrows
         self._in_place = in_place
+        self._epilogue = Epilogue()
         with _lock:
             _in_use.update(borrows)
 
@@ -98,7 +101,9 @@ class _CheckedHandle(Handle[Any]):
         are_modified = read_all([borrow.compare() for borrow in borrows])
         for borrow, is_modified in zip(borrows, are_modified, strict=True):
             borrow.release(is_modified)
-        return result if self._in_place is None else self._in_place
+        result = result if self._in_place is None else self._in_place
+        self._epilogue.order(self, result)
+        return result
 
     def done(self) -> bool:
         """See ``Handle.done``."""

@@ -66,6 +66,12 @@ def check_tensor(tensor: object, what: str, dtypes: frozenset[torch.dtype]) -> N
         raise UsageError(f"{what}: {tensor.dtype} is not supported; use one of {', '.join(names)}")
 
 
+def has_own_memory(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor is a strided view of one storage."""
+    is_wrapper = type(tensor) not in PLAIN_TYPES and _is_wrapper_subclass(tensor)
+    return tensor.layout is torch.strided and not (is_wrapper or tensor.is_nested)
+
+
 def _is_wrapper_subclass(tensor: torch.Tensor) -> bool:
     """Returns whether the tensor only wraps other tensors, as DTensor and torchao's types do."""
     if is_traceable_wrapper_subclass(tensor):
