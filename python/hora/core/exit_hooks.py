@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from hora import _core
 from hora._internal.service_thread import asynchronous_signals_blocked
+from hora._internal.stack_trace import is_background_thread
 from hora.core.pending_checks import run_pending_checks
 from hora.core.worker_topology import current_topology
 from hora.errors import ErrorReason, HoraError
@@ -204,7 +205,9 @@ def _ended_by_exception(script: FrameType) -> bool:
 def _record_exit(status: Any) -> None:
     """Records a ``sys.exit`` call. As in the interpreter, a non-integer status means code 1."""
     global _exit  # noqa: PLW0603
-    if threading.current_thread() is not threading.main_thread():
+    main = threading.main_thread()
+    # The exception only ends a thread of the program, but autograd passes it on to its caller.
+    if threading.current_thread() is not main and is_background_thread():
         return
     code = 0 if status is None else status & 0xFF if isinstance(status, int) else 1
     if code == 0:
@@ -214,7 +217,7 @@ def _record_exit(status: Any) -> None:
     if not isinstance(status, int):
         description += f": {_one_line(status)}"
     secondary = _failed_peer() or _secondary_failure(sys.exc_info()[1], _rank)
-    script = sys._getframe()
+    script = sys._current_frames()[main.ident or 0]
     while script.f_back:
         script = script.f_back
     _exit = _Exit(description, code, secondary), script

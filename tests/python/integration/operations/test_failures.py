@@ -114,6 +114,25 @@ def test_rank_named_by_the_others_is_the_root_cause(tmp_path: Path, end: str, th
     assert re.search(r"hora: rank 1 \(pid \d+\) exited with code", output), output
 
 
+def test_exit_that_a_native_thread_passes_to_the_main_thread_is_reported() -> None:
+    """Autograd does that for a hook on a GPU."""
+    code, output = run(
+        BARE + "import _thread, queue\n"
+        "hvd.init()\n"
+        "errors = queue.SimpleQueue()\n"
+        "def hook():\n"
+        "    try: sys.exit(75)\n"
+        "    except SystemExit as error: errors.put(error)\n"
+        "if hvd.rank() == 1:\n"
+        "    _thread.start_new_thread(hook, ())\n"
+        "    raise errors.get()\n"
+        "hvd.allreduce_(ones(1), name='x')\n",
+        2,
+    )
+    assert code == 75
+    assert re.search(r"\[0\].*PeerFailedError.*rank 1 ended with exit code 75", output), output
+
+
 @pytest.mark.parametrize(
     ("end", "message"),
     [("raise ValueError('no data')", "ValueError: no data"), ("sys.exit(75)", "exit code 75"),
