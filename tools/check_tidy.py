@@ -67,6 +67,7 @@ INSPECTING_FILES = {
     "membership/mpi_world.py": "integration/horovod_api/test_mpi4py.py",
     "cli/verify/worker/session.py": "integration/cli/test_verify_data_parallel.py",
     "core/exit_hooks.py": "integration/distributed/test_distributed.py",
+    "core/failure_tracker.py": "unit/package/test_failure_tracker.py",
     "elastic/retry_loop.py": "integration/elastic/test_elastic_stages.py",
     "elastic/stages/signature.py": "unit/elastic/test_stage_records.py",
     "recovery/attributes.py": "unit/recovery/test_trainer_identity.py",

@@ -91,6 +91,8 @@ class Handle:
         wait for the operation. After ``timeout`` seconds, raises ``WaitTimeoutError`` and leaves
         the operation running. Ctrl-C interrupts the wait. May be called again after completion.
         """
+    def _gpu(self) -> int | None:
+        """Returns the index of the operation's GPU, or None for CPU tensors."""
     def gathered(self) -> list[Gathered]:
         """Returns the outputs of a finished allgather or alltoall, one per tensor."""
     def last_joined(self) -> int:
@@ -633,14 +635,18 @@ def shutdown() -> None:
     First waits for the GPU, and raises if operations that had returned are aborted meanwhile.
     """
 
-def enable_async_completion() -> None:
+def enable_async_completion(tracker: Any) -> None:
     """Lets the job's NCCL operations complete once they are enqueued.
 
-    If one is aborted later, the main thread raises the error at its next bytecode instruction.
+    If one is aborted later, the main thread raises the error at its next bytecode instruction,
+    and again until the ``FailureTracker`` finds that the script has got it.
     """
 
 def wait_for_device() -> None:
     """Blocks until the GPU has finished the operations that have returned. Raises if aborted."""
+
+def check_gpu_results() -> None:
+    """Raises if operations that had returned were aborted since ``init``. Does not wait."""
 
 def abort(message: str) -> None:
     """Reports this rank's exit: its process sets fail with ``PeerFailedError(message)``."""

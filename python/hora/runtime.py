@@ -42,6 +42,7 @@ except ImportError as error:
 # These modules also import _core; imported earlier, they would fail with a less helpful message.
 from hora.config.compress_report import report_at_exit_if_unused
 from hora.core.exit_hooks import install_exit_hooks
+from hora.core.failure_tracker import FailureTracker
 from hora.core.worker_topology import (
     clear_topology,
     current_topology,
@@ -166,7 +167,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         if is_elastic():
             _core.disable_containment()
         if _can_interrupt_script() and get_value("HORA_GPU_ASYNC_COMPLETION", os.environ) == "1":
-            _core.enable_async_completion()
+            _core.enable_async_completion(FailureTracker())
     except HoraError as error:
         session.on_group_left()
         if not _is_peer_loss(error, bootstrap.generation):

@@ -444,6 +444,61 @@ except hvd.PeerFailedError as error:
     assert re.search("raised: .*rank 1.* may be invalid", result.stdout), result.stderr
 
 
+STOPPED_AFTER_ITS_CALL = """
+import os, signal, torch, cuda_simulator, hora.torch as hvd
+
+hvd.init()
+values = torch.ones(4, device=hvd.set_device())
+pids = hvd.allgather_object(os.getpid())
+hvd.allreduce_(values).tolist()
+if hvd.rank() == 1:
+    cuda_simulator.hold(torch.cuda.current_stream())
+    hvd.allreduce_async_(values)
+    hvd.barrier()
+    os.kill(os.getpid(), signal.SIGSTOP)
+    os._exit(0)
+try:
+    handle = hvd.allreduce_async_(values)
+    hvd.barrier()
+    handle.wait().tolist()
+except hvd.StallError as error:
+    print(f"late rank {error.late_rank}: {error}", flush=True)
+os.kill(pids[1], signal.SIGCONT)
+"""
+
+
+@pytest.mark.parametrize("is_async", [pytest.param("1", marks=pytest.mark.extended), "0"])
+@pytest.mark.allow_stderr("may be invalid")
+def test_warning_and_error_name_a_rank_that_stops_after_it_has_enqueued(is_async):
+    horarun = ("horarun", "-np", "2", "--stall-warning", "2", "--stall-abort", "7")
+    result = run(STOPPED_AFTER_ITS_CALL, *horarun, HORA_GPU_ASYNC_COMPLETION=is_async)
+    stopped = "Rank 1 on .* is stopped by a signal"
+    assert re.search(f"an operation on the GPU has waited .* {stopped}", result.stderr), (
+        result.stderr
+    )
+    assert re.search(f"late rank 1: .*the GPU timed out.* {stopped}", result.stdout), result.stdout
+
+
+def test_exit_on_the_thread_of_autograd_is_reported_with_its_status():
+    script = """
+import sys, torch, hora.torch as hvd
+
+hvd.init()
+model = torch.nn.Linear(4, 1, device=hvd.set_device())
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+loss = model(torch.ones(4, device="cuda")).sum()
+if hvd.rank() == 1:
+    loss.register_hook(lambda _: sys.exit(3))
+loss.backward()
+optimizer.step()
+"""
+    result = run(script, "horarun", "-np", "2", "--grace-period", "30")
+    assert result.returncode == 3 and "rank 1 ended with exit code 3" in result.stderr, (
+        result.stderr
+    )
+    assert "finished its loop" not in result.stderr
+
+
 def train_in_one_process(ranks: int, steps: int = 4) -> torch.Tensor:
     torch.manual_seed(0)
     model = torch.nn.Linear(4, 4)

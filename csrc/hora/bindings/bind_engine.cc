@@ -100,17 +100,15 @@ void Abort(std::shared_ptr<Engine> engine, const std::string& message, bool is_e
   engine->Abort(is_exit ? cause.WithReason(ErrorReason::kPeerExited, self) : cause);
 }
 
-// Returns the first ProcessSet::lost_results. Propagates exceptions from signal handlers.
+// Returns LostResults, which also covers removed sets. Propagates exceptions from signal handlers.
 Status WaitForDevice(Engine& engine) {
   if (!engine.device().index()) return Status::Ok();
-  Status lost;
   for (const std::shared_ptr<ProcessSet>& set : engine.Sets()) {
     while (!WithoutGil([&] { return set->WaitForDevice(Now() + kSignalCheckInterval); })) {
       if (PyErr_CheckSignals() != 0) throw py::error_already_set();
     }
-    if (lost.ok()) lost = set->lost_results();
   }
-  return lost;
+  return LostResults();
 }
 
 // Engine::Shutdown also waits for the GPU, but does not tell the peers about an interruption.
@@ -225,6 +223,7 @@ void BindEngine(py::module_& module) {
          std::string store, std::string job_id, std::vector<std::string> interfaces,
          py::handle check, bool is_recovery, std::vector<int> hosts) {
         if (HasEngine()) return;
+        ResetLostResultsErrors();
         StartOptions options{
             .topology = topology,
             .endpoint = {.rendezvous = std::move(rendezvous),
@@ -240,13 +239,14 @@ void BindEngine(py::module_& module) {
       py::arg("store") = "", py::arg("job_id") = "",
       py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none(),
       py::arg("is_recovery") = false, py::arg("hosts") = std::vector<int>());
-  module.def("enable_async_completion", [] {
-    ResetLostResultsErrors();
+  module.def("enable_async_completion", [](py::object tracker) {
+    ResetLostResultsErrors(std::move(tracker));
     CurrentEngine()->device().SetLostResultsHandler(
-        {.is_active = RaisesLostResultsErrors, .report = ScheduleLostResultsError});
+        {.is_active = AllowAsyncCompletion, .report = ScheduleLostResultsError});
   });
   module.def("shutdown", &ShutDownJob);
   module.def("wait_for_device", [] { RaiseIfError(WaitForDevice(*CurrentEngine())); });
+  module.def("check_gpu_results", [] { RaiseIfError(LostResults()); });
   module.def(
       "abort",
       [](const std::string& message) {

@@ -13,6 +13,7 @@
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/lanes/validate_submission.h"
 #include "hora/engine/process_set_factory.h"
+#include "hora/negotiation/error_format.h"
 #include "hora/net/transport/thread_polling.h"
 #include "hora/shm/core_spreading.h"
 
@@ -381,6 +382,10 @@ void ProcessSet::WatchDevice() {
   next_device_poll_ = Now() + kDevicePollInterval;
   DeviceLane& device = bulk_.device();
   if (Status status = device.Check(); !status.ok()) return Fail(status);
+  // All ranks have agreed on the operation, so the negotiation does not notice such a stall.
+  if (device.DetectStall(options_.config.stall_warning)) {
+    LogStall(GpuStallWarning(options_.id, global_rank(), options_.config, labels()));
+  }
   if (finalizes && !device.is_busy()) device.FinalizeNccl();
 }
 

@@ -137,11 +137,11 @@ class ProcessSet {
   Status WaitUntilIdle(TimePoint deadline);
 
   // Waits until the GPU has finished the operations whose handles are done, or the set has failed.
-  // Returns false at the deadline. An operation that exceeds the stall timeout fails the set.
+  // Returns false at the deadline. An operation that exceeds the stall timeout fails the set. The
+  // DeviceContext::LostResultsHandler has then been told if one of the operations has failed.
   bool WaitForDevice(TimePoint deadline);
-  // See DeviceLane::lost_results. After WaitForDevice, OK means that those operations succeeded.
-  Status lost_results() const { return bulk_.device().lost_results(); }
   std::string gpu_backend() const { return bulk_.device().description(); }
+  std::optional<DeviceLane::Stall> device_stall() const { return bulk_.device().stall(); }
 
   // Waits until all ranks have made the calls that have returned on this rank, so that they still
   // get the data. Also returns if the set fails, and at the deadline.

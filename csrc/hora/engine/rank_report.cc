@@ -210,6 +210,14 @@ std::size_t ReportWriter::AddCollectives(ProcessSet& set, ByAge& pending) {
   return count;
 }
 
+// The handle of such an operation is usually done, and the thread that waits for it is unknown.
+std::string DeviceOperation(const DeviceLane::Stall& stall) {
+  return fmt::format(
+      R"({{"name":"operation on the GPU","kind":"gpu","call":0,"age_s":{0:.6f},"waiter":"other",)"
+      R"("waited_s":{0:.6f},"has_started":true,"waiting_for":[],"peer":null,"tag":null}})",
+      InSeconds(stall.waited));
+}
+
 std::size_t ReportWriter::AddMessages(const ProcessSet& set, const Handle* only, ByAge& pending) {
   std::size_t count = 0;
   set.p2p().ForEachPending([&](bool is_send, int peer, int tag, const OperationTimes& times) {
@@ -236,6 +244,10 @@ std::pair<std::string, std::size_t> ReportWriter::PendingOf(ProcessSet& set,
   ByAge by_age;
   std::size_t count = message == nullptr ? AddCollectives(set, by_age) : 0;
   count += AddMessages(set, message, by_age);
+  if (const auto stall = set.device_stall(); stall && !stall->has_timed_out && message == nullptr) {
+    by_age.emplace(now_ - stall->waited, DeviceOperation(*stall));
+    ++count;
+  }
   std::vector<std::string> pending;
   for (auto& [since, text] : by_age) pending.push_back(std::move(text));
   return {JsonList(pending), count};
@@ -270,6 +282,11 @@ void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
   // A call that is issued meanwhile is then pending, and does not seem to have completed.
   const std::uint64_t issued = set.calls().last();
   const auto [pending, pending_count] = PendingOf(set);
+  std::string timed_out = TimedOutOperations(set, now_);
+  // The script may get this error before the set has failed, or long after.
+  if (const auto stall = set.device_stall(); stall && stall->has_timed_out) {
+    timed_out.insert(1, DeviceOperation(*stall) + (timed_out == "[]" ? "" : ","));
+  }
   const GroupAccount& account = set.account();
   Duration waiting{};
   const std::vector<WaitTable::Row> collectives = account.collectives().Rows();
@@ -284,7 +301,7 @@ void ReportWriter::AddGroup(ProcessSet& set, bool is_group) {
       JsonString(fmt::format("{}/{:x}", labels.name, members)), JsonString(labels.name),
       JsonString(labels.desc), is_group ? "null" : std::to_string(set.id()),
       JsonRanges(RankSet::AllOf(set.size()), set.global_ranks()), issued, !set.status().ok(),
-      pending_count, pending, TimedOutOperations(set, now_), account.calls(), InSeconds(waiting),
+      pending_count, pending, timed_out, account.calls(), InSeconds(waiting),
       InSeconds(account.transferring()), WaitsOf(collectives, set.global_ranks()),
       WaitsOf(messages, set.global_ranks()), RecentWaitsOf(set),
       JsonString(labels.torch_nccl_route.empty() ? set.gpu_backend() : labels.torch_nccl_route)));

@@ -24,6 +24,10 @@ std::string TimeoutAdvice(const Config& config) {
                      advice.empty() ? "set HORA_STALL_ABORT_SECONDS=0" : advice);
 }
 
+std::string InSetText(int process_set, const GroupLabels& labels) {
+  return process_set == 0 ? InGroupText(labels) : fmt::format(" in process set {}", process_set);
+}
+
 }  // namespace
 
 std::string StallWarning::Unexplained() const {
@@ -42,8 +46,7 @@ std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankM
                                           const Config& config, const GroupLabels& labels,
                                           std::span<const StallSummary> stalls,
                                           const CallSequence& calls) {
-  const std::string where =
-      process_set == 0 ? InGroupText(labels) : fmt::format(" in process set {}", process_set);
+  const std::string where = InSetText(process_set, labels);
   std::vector<StallWarning> warnings;
   for (const StallSummary& stall : stalls) {
     const RankSet submitted = global_ranks.Of(stall.submitted);
@@ -59,6 +62,16 @@ std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankM
          .cause = missing});
   }
   return warnings;
+}
+
+StallWarning GpuStallWarning(int process_set, int rank, const Config& config,
+                             const GroupLabels& labels) {
+  return {.rank = rank,
+          .text = fmt::format("an operation on the GPU{} has waited {:.1f} s for a rank that has "
+                              "stopped, or for earlier kernels on one of the GPUs",
+                              InSetText(process_set, labels), Seconds(config.stall_warning)),
+          .advice = TimeoutAdvice(config),
+          .cause = "the GPUs"};
 }
 
 void LogStall(StallWarning warning) {

@@ -45,6 +45,10 @@ std::vector<StallWarning> StallWarningsOf(int process_set, int rank, const RankM
                                           std::span<const StallSummary> stalls,
                                           const CallSequence& calls = {});
 
+// Returns the warning of global rank `rank` about an operation that its GPU has not finished.
+StallWarning GpuStallWarning(int process_set, int rank, const Config& config,
+                             const GroupLabels& labels);
+
 // Passes the warning to StallCallbacks::on_warning, or else logs it.
 void LogStall(StallWarning warning);
 

@@ -60,6 +60,7 @@ class _Explanation(NamedTuple):
     conclusion: str
     cause: str
     is_fault: bool
+    roots: list[int]
 
     def after(self, message: str) -> str:
         """Returns ``message`` and the explanation. Omits a single step that the message states."""
@@ -78,11 +79,22 @@ def explain_timeout(message: str) -> str:
     own = own_report()
     timed_out = [each for group in own["groups"] for each in group["timed_out"]]
     if not timed_out:  # this rank was late, or the timeout is long past
+        _last_timeout = None
         return message
     if _last_timeout is None or _last_timeout[0] != timed_out:
         _last_timeout = timed_out, _explain(own)[0]
     explanation = _last_timeout[1]
     return explanation.after(message) if explanation else message
+
+
+def late_ranks_on_gpu() -> list[int]:
+    """Returns the ranks that cannot run, if ``explain_timeout`` has just seen a timeout on the GPU.
+
+    The engine cannot name them, because all ranks have submitted the operation.
+    """
+    timed_out, explanation = _last_timeout or ([], None)
+    is_on_gpu = any(each["kind"] == "gpu" for each in timed_out)
+    return explanation.roots if is_on_gpu and explanation and explanation.is_fault else []
 
 
 def explain_stall(message: str, cause: str, advice: str, only_faults: bool) -> str:
@@ -179,7 +191,12 @@ def _collect(arbiter: _SetDefault, token: str, deadline: float) -> dict[int, _Ex
     graph = WaitGraph(reports, time.monotonic() - began, with_timed_out=True)
     explanations = {
         rank: _Explanation(
-            wait.operation.name, list(hang.steps), hang.conclusion, hang.cause, hang.is_fault
+            wait.operation.name,
+            list(hang.steps),
+            hang.conclusion,
+            hang.cause,
+            hang.is_fault,
+            hang.roots,
         )
         for rank, wait in graph.waits.items()
         if (hang := graph.hang_of(rank))

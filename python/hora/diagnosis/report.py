@@ -21,7 +21,7 @@ class Pending(TypedDict):
     """An operation that has not completed."""
 
     name: str  # a tensor's name, "all_reduce #17" or "recv from rank 3, tag 0"
-    kind: str  # "allreduce", "join", "send", "recv", ...
+    kind: str  # "allreduce", "join", "send", "recv", ...; "gpu" for a stall of enqueued operations
     call: int  # the number of a torch.distributed collective, otherwise 0
     age_s: float
     # "main" while the main thread waits for it, otherwise "other" once any thread has waited.

@@ -182,6 +182,8 @@ def _describe(pending: Pending) -> str:
         return "monitored_barrier"
     if _is_message(pending):
         return f"{kind} with tag {pending['tag']}" if pending["tag"] else kind
+    if kind == "gpu":
+        return f"an {name}"
     if pending["call"] or kind == "join":
         return name if pending["call"] else kind
     return f"{kind} '{_shortened(name)}'"

@@ -12,7 +12,7 @@ from typing import IO, Any
 
 import torch
 
-from hora import runtime
+from hora import _core, runtime
 from hora._internal.script_warnings import warn
 from hora.core.pending_checks import run_pending_checks
 from hora.elastic.stages.replay import stages
@@ -60,8 +60,12 @@ def save_on_primary(
 
     Only rank 0 should open a file for this call. Another rank that has opened one gets a warning,
     because it may have truncated what rank 0 has written.
+
+    If GPU operations were aborted after they had returned, the call raises their error until the
+    next ``init()``, and keeps the previous checkpoint.
     """
     run_pending_checks()
+    _core.check_gpu_results()
     target = path if f is None else f
     if not is_primary():
         _warn_if_opened(target)
@@ -72,6 +76,7 @@ def save_on_primary(
         save_atomically(os.fsdecode(target), lambda file: _save(obj, file, args, kwargs))
     else:
         torch.save(obj, target, *args, **kwargs)
+        _core.check_gpu_results()
     return True
 
 
@@ -116,6 +121,7 @@ def _save(obj: Any, file: IO[bytes], args: tuple[Any, ...], kwargs: dict[str, An
         if isinstance(error.__context__, OSError) and error.__context__ is not handled:
             raise error.__context__ from None
         raise
+    _core.check_gpu_results()  # an abort may have ended the copies, and interrupts only one thread
 
 
 def _load(f: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -297,8 +297,12 @@ TEST_F(DeviceLaneTest, AbortLosesOnlyTheResultsOfUnfinishedOperations) {
     std::latch all_returned(2);
     std::atomic<int> reports = 0;
     job.Run([&](RankContext& self) {
+      const auto report = [&reports](const Status& error) {
+        ExpectError(error, StatusCode::kPeerFailed, {"was killed", "invalid"});
+        ++reports;
+      };
       self.engine().device().SetLostResultsHandler(
-          {.is_active = [] { return true; }, .report = [&](const Status&) { ++reports; }});
+          {.is_active = [] { return true; }, .report = report});
       RankContext gpu = self.OnDevice();
       std::vector<float> values(10, 1.0f);
       const auto handle = gpu.Allreduce("gpu", values);
@@ -308,8 +312,6 @@ TEST_F(DeviceLaneTest, AbortLosesOnlyTheResultsOfUnfinishedOperations) {
       self.engine().Abort(Error(StatusCode::kPeerFailed, "a rank was killed"));
       gpu.WaitForDevice(*handle);
       EXPECT_TRUE(self.set().WaitForDevice(TimePoint::max()));
-      if (is_finished) return;
-      ExpectError(self.set().lost_results(), StatusCode::kPeerFailed, {"was killed", "invalid"});
     });
     EXPECT_EQ(reports, is_finished ? 0 : 2);
   }
@@ -321,7 +323,8 @@ TEST_F(DeviceLaneTest, WithoutAHandlerAnOperationSucceedsOnlyOnceTheDeviceHasFin
   DeviceJob job(2, 2, "nccl");
   job.config().stall_abort = seconds(2);
   job.Run([&](RankContext& self) {
-    self.engine().device().SetLostResultsHandler({});
+    self.engine().device().SetLostResultsHandler(
+        {.report = [](const Status& error) { ADD_FAILURE() << error.ToString(); }});
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
     EXPECT_OK(gpu.WaitForHandle(gpu.Allreduce("finishes", values)));
@@ -329,7 +332,7 @@ TEST_F(DeviceLaneTest, WithoutAHandlerAnOperationSucceedsOnlyOnceTheDeviceHasFin
     const auto handle = gpu.Allreduce("hangs", values);
     ExpectError(gpu.WaitForHandle(handle), StatusCode::kStalled, {"timed out on an operation"});
     gpu.WaitForDevice(*handle);
-    EXPECT_OK(self.set().lost_results());
+    EXPECT_TRUE(self.set().device_stall().has_value());
   });
 }
 

@@ -56,13 +56,15 @@ Status CheckPythonSignals(py::handle check) {
 void Raise(const Status& cause, bool is_c10d_collective) {
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();
   const Status status = cause;  // another thread may free `cause` while the GIL is released
-  if (MayFailGroup(status.code())) SuppressLostResultsErrors();
+  const FailureScope scope;
   const py::object exception = py::module_::import("hora.errors").attr(ExceptionFor(status.code()));
   // A message can quote bytes from the environment or a peer that are not valid UTF-8.
   const py::object message =
       py::bytes(ExplainedMessage(status, is_c10d_collective)).attr("decode")("utf-8", "replace");
-  const py::object error = exception(message, py::arg("reason") = static_cast<int>(status.reason()),
-                                     py::arg("ranks") = status.ranks().ranks());
+  const Status blamed = WithLateRanks(status);
+  const py::object error = exception(message, py::arg("reason") = static_cast<int>(blamed.reason()),
+                                     py::arg("ranks") = blamed.ranks().ranks());
+  if (MayFailGroup(status.code())) scope.Track(error);
   PyErr_SetObject(exception.ptr(), error.ptr());
   throw py::error_already_set();
 }

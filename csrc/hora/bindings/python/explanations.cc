@@ -1,6 +1,7 @@
 #include "hora/bindings/python/explanations.h"
 
 #include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
 
 #include <atomic>
 #include <chrono>
@@ -10,6 +11,7 @@
 #include <set>
 #include <system_error>
 #include <utility>
+#include <vector>
 
 #include "hora/base/logging.h"
 #include "hora/base/mutex.h"
@@ -24,14 +26,14 @@ namespace py = pybind11;
 constexpr auto kExplanationTimeout = std::chrono::seconds(4);
 
 // Returns `fallback` if the Python function fails. Passes on KeyboardInterrupt and SystemExit.
-template <class... Args>
-std::string Explain(const char* function, const std::string& fallback, const Args&... args) {
+template <class T, class... Args>
+T Explain(const char* function, const T& fallback, const Args&... args) {
   // Delays the interpreter's shutdown, which would abort a daemon thread that runs Python here.
   const GilAcquire python;
   if (!python.ok()) return fallback;
   try {
     const py::module_ module = py::module_::import("hora.diagnosis.explanations");
-    return module.attr(function)(args...).template cast<std::string>();
+    return module.attr(function)(args...).template cast<T>();
   } catch (const py::error_already_set& error) {
     if (!error.matches(PyExc_Exception)) throw;
     Log(LogLevel::kDebug, -1, error.what());
@@ -99,6 +101,13 @@ std::string ExplainedMessage(const Status& status, bool is_c10d_collective) {
     default:
       return message;
   }
+}
+
+Status WithLateRanks(const Status& status) {
+  if (status.code() != StatusCode::kStalled || !status.ranks().empty()) return status;
+  RankSet late;
+  for (const int rank : Explain("late_ranks_on_gpu", std::vector<int>())) late.Add(rank);
+  return late.empty() ? status : status.WithReason(ErrorReason::kNeverSubmitted, std::move(late));
 }
 
 }  // namespace hora::bindings

@@ -17,4 +17,7 @@ void LogExplainedStall(StallWarning warning);
 // releases for up to about two seconds after a timeout.
 std::string ExplainedMessage(const Status& status, bool is_c10d_collective = false);
 
+// Returns `status`, with the ranks that ExplainedMessage has found if it is a timeout on the GPU.
+Status WithLateRanks(const Status& status);
+
 }  // namespace hora::bindings

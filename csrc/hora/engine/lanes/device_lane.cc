@@ -58,6 +58,7 @@ struct DeviceLane::Opened {
   struct Pending {
     Marked mark;
     TimePoint since;  // when this became the oldest pending event
+    bool is_stalled = false;
   };
 
   Opened(std::shared_ptr<DeviceRuntime> device_runtime, int device, OwnedStream owned_stream,
@@ -72,7 +73,7 @@ struct DeviceLane::Opened {
   Mutex mutex;
   std::deque<Pending> marks HORA_GUARDED_BY(mutex);
   Status nccl_failure HORA_GUARDED_BY(mutex);
-  Status lost_results HORA_GUARDED_BY(mutex);
+  std::optional<Stall> timeout HORA_GUARDED_BY(mutex);
 
   std::string description;  // of the selected backend
   OwnedStream stream;
@@ -495,22 +496,36 @@ void DeviceLane::RecordAbort(Opened& opened, const Status& cause) {
   const MutexLock lock(opened.mutex);
   if (!opened.nccl_failure.ok()) return;
   opened.nccl_failure = cause;
+  if (cause.code() == StatusCode::kStalled && !opened.marks.empty()) {
+    opened.timeout = Stall{.waited = Now() - opened.marks.front().since, .has_timed_out = true};
+  }
   const auto is_withheld = [](const Opened::Pending& each) { return each.mark.needs_confirmation; };
   if (std::ranges::all_of(opened.marks, is_withheld)) return;
-  opened.lost_results =
+  const Status lost =
       Error(cause,
             "{}. The GPU had not confirmed operations that had already returned, so their results "
             "and all values computed from them may be invalid",
             cause.message());
-  Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank), opened.lost_results.message());
-  device_->ReportLostResults(opened.lost_results);
+  Log(LogLevel::kWarning, options_.global_ranks.Of(options_.rank), lost.message());
+  device_->ReportLostResults(lost);
 }
 
-Status DeviceLane::lost_results() const {
+bool DeviceLane::DetectStall(Duration limit) {
   const std::shared_ptr<Opened> opened = this->opened();
-  if (opened == nullptr) return Status::Ok();
+  if (opened == nullptr || opened->nccl == nullptr || launch_group_.size == 1) return false;
   const MutexLock lock(opened->mutex);
-  return opened->lost_results;
+  if (opened->marks.empty()) return false;
+  Opened::Pending& oldest = opened->marks.front();
+  return Now() - oldest.since >= limit && !std::exchange(oldest.is_stalled, true);
+}
+
+std::optional<DeviceLane::Stall> DeviceLane::stall() const {
+  const std::shared_ptr<Opened> opened = this->opened();
+  if (opened == nullptr) return std::nullopt;
+  const MutexLock lock(opened->mutex);
+  if (!opened->nccl_failure.ok()) return opened->timeout;
+  if (opened->marks.empty() || !opened->marks.front().is_stalled) return std::nullopt;
+  return Stall{.waited = Now() - opened->marks.front().since};
 }
 
 void DeviceLane::AwaitLastMark(TimePoint deadline) const {
@@ -536,12 +551,12 @@ Status DeviceLane::Check() {
   if (status.ok() && opened->nccl != nullptr) status = opened->nccl->Check();
   if (status.ok() && options_.abort_reason) status = options_.abort_reason();
   if (status.ok() && since && Now() - *since > options_.timeout) {
-    status =
-        Error(StatusCode::kStalled,
-              "rank {}: cuda:{} timed out on an operation of {} after {:.3g} s. An earlier kernel "
-              "hangs, or another rank has not enqueued the operation on its device",
-              options_.global_ranks.Of(options_.rank), opened->index, options_.name,
-              Seconds(options_.timeout));
+    status = Error(
+        StatusCode::kStalled,
+        "the GPU timed out on an operation of {} after {:.3g} s (seen by rank {} on cuda:{}). "
+        "A rank has stopped, or an earlier kernel hangs on one of the GPUs",
+        options_.name, Seconds(options_.timeout), options_.global_ranks.Of(options_.rank),
+        opened->index);
   }
   if (!status.ok()) Abort(status);
   return status;

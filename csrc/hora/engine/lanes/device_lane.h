@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -118,9 +119,14 @@ class DeviceLane {
   bool is_busy() const { return marked_.load() != 0; }
   // Blocks until the newest event from Mark completes, the device fails or the deadline passes.
   void AwaitLastMark(TimePoint deadline) const;
-  // Returns an error if NCCL was aborted before the lane saw the device finish operations whose
-  // handles have reported success. Their results may be invalid.
-  Status lost_results() const;
+  struct Stall {
+    Duration waited{};
+    bool has_timed_out = false;
+  };
+  // Returns true, once for each operation on NCCL, if it has been the oldest one for `limit`.
+  bool DetectStall(Duration limit);
+  // Returns the wait for an operation on NCCL, once DetectStall or a timeout has found it.
+  std::optional<Stall> stall() const;
   // Polls the device. Fails if NCCL reports an error, the set is aborted, or an operation exceeds
   // the timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if
   // possible.

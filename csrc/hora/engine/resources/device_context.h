@@ -58,7 +58,8 @@ class DeviceContext {
   // program. Both functions run on any thread and must not block.
   struct LostResultsHandler {
     std::function<bool()> is_active;
-    // Receives DeviceLane::lost_results before the abort.
+    // Receives an error before NCCL is aborted, if the lane has not seen the device finish
+    // operations whose handles have reported success. Their results may be invalid.
     std::function<void(const Status&)> report;
   };
   void SetLostResultsHandler(LostResultsHandler handler);
