@@ -256,6 +256,7 @@ except hvd.HorovodInternalError as error:
     assert result.stdout.count("raised: NCCL, rank 1 (cuda:1)") == 2, result.stdout
 
 
+@pytest.mark.extended
 def test_error_of_a_missing_nccl_network_names_the_variables_and_not_a_shared_gpu():
     script = """
 import pytest, torch, hora.torch as hvd
