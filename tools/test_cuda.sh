@@ -40,7 +40,11 @@ case $mode in
 --rest) tiers=(--tier full) && shift ;;
 esac
 part simulator python "${pytest[@]}" "${tiers[@]}" tests/cuda_simulator
-if [ "$mode" != --rest ]; then part np2 horarun -np 2 python "${pytest[@]}" tests/gpu; fi
+if [ "$mode" != --rest ]; then
+  part np2 horarun -np 2 python "${pytest[@]}" tests/gpu
+  HORA_BACKEND=flat-tcp HORA_GPU_BACKEND=staged HORA_FUSION_THRESHOLD_BYTES=0 \
+    part np2-staged-tcp horarun -np 2 python "${pytest[@]}" tests/gpu/test_staging.py
+fi
 if [ "$mode" = --ci ]; then exit 0; fi
 size_dependent=("${pytest[@]}" -m depends_on_size tests/gpu)
 HORA_NCCL_SINGLE_RANK=1 part np1 horarun -np 1 python "${size_dependent[@]}"

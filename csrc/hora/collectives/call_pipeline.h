@@ -4,6 +4,7 @@
 #include <functional>
 #include <optional>
 
+#include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/collectives/collective_backend.h"
 
@@ -25,9 +26,11 @@ class CallPipeline {
   virtual void Start(CollectiveCall first, NextCall next) = 0;
 
   // Advances all chains until the oldest has finished, removes that chain and returns true. Returns
-  // false earlier if `should_return` does; the thread that makes it true must ring the doorbell.
-  // Fails like CollectiveBackend::Execute, and then removes all chains.
-  virtual Result<bool> AwaitOldest(const std::function<bool()>& should_return) = 0;
+  // false earlier if `should_return` does; unless the thread that makes it true rings the
+  // doorbell, that may take `poll_interval`. Fails like CollectiveBackend::Execute, and then
+  // removes all chains.
+  virtual Result<bool> AwaitOldest(const std::function<bool()>& should_return,
+                                   Duration poll_interval) = 0;
 
   // Removes all chains. If there were any, the ranks are out of sync.
   virtual void Cancel() = 0;

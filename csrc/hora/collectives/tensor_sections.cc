@@ -4,6 +4,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/int_math.h"
+#include "hora/collectives/chunks.h"
 
 namespace hora {
 
@@ -30,6 +31,18 @@ std::vector<SectionGroup> GroupSections(CollectiveCall& call, std::uint64_t max_
   }
   Check(offset == call.bytes_per_rank[0], "tensor sizes sum to the batch size");
   return groups;
+}
+
+std::vector<SectionGroup> SplitIntoSteps(CollectiveCall& call, std::uint64_t max_bytes) {
+  const std::uint64_t total = call.bytes_per_rank[0];
+  max_bytes = std::max<std::uint64_t>(max_bytes / 64, 1) * 64;
+  if (call.params.compression.is_on() && total > 0) return GroupSections(call, max_bytes);
+  std::vector<SectionGroup> steps(std::max<std::uint64_t>(1, CeilDivide(total, max_bytes)));
+  const EvenSplit split(total, steps.size());
+  for (std::size_t i = 0; i < steps.size(); ++i) {
+    steps[i] = {.offset = split.OffsetAt(i), .bytes = split.BytesAt(i)};
+  }
+  return steps;
 }
 
 SectionPart PartOfSection(std::uint64_t elements, int owner, int owners) {

@@ -25,6 +25,10 @@ struct SectionGroup {
 // group of its own. Without call.tensor_bytes, each segment of the output is a tensor.
 std::vector<SectionGroup> GroupSections(CollectiveCall& call, std::uint64_t max_bytes);
 
+// Splits an allreduce or a broadcast into at least one step: with a codec as GroupSections, and
+// otherwise evenly at cache lines, without listing sections.
+std::vector<SectionGroup> SplitIntoSteps(CollectiveCall& call, std::uint64_t max_bytes);
+
 // A range of elements within a section.
 struct SectionPart {
   std::uint64_t begin = 0;

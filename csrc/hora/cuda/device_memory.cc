@@ -61,38 +61,54 @@ constexpr std::size_t kMaxPinnedBytes = std::size_t{1} << 62;
 
 }  // namespace
 
-PinnedPool::PinnedPool(std::shared_ptr<DeviceRuntime> runtime, std::size_t kept_bytes)
-    : runtime_(std::move(runtime)), max_cached_bytes_(kept_bytes) {}
+PinnedPool::PinnedPool(std::shared_ptr<DeviceRuntime> runtime, std::size_t max_bytes)
+    : runtime_(std::move(runtime)), max_bytes_(max_bytes) {}
 
 PinnedPool::~PinnedPool() { EmptyCache(); }
 
-Result<PinnedPool::Buffer> PinnedPool::Take(std::size_t bytes) {
+std::size_t PinnedPool::CapacityFor(std::size_t bytes) {
+  return std::bit_ceil(std::clamp(bytes, kMinPinnedBytes, kMaxPinnedBytes));
+}
+
+Result<PinnedPool::Buffer> PinnedPool::Take(std::size_t bytes, bool may_exceed) {
   if (bytes > kMaxPinnedBytes) {
     return Fail(Error(StatusCode::kResource,
                       "out of memory: cannot allocate {} bytes of pinned memory", bytes));
   }
-  const std::size_t size = std::bit_ceil(std::max(bytes, kMinPinnedBytes));
+  const std::size_t size = CapacityFor(bytes);
+  std::vector<std::byte*> evicted;
   {
     const MutexLock lock(mutex_);
+    if (!may_exceed && used_bytes_ + size > max_bytes_) return Buffer();
+    used_bytes_ += size;
     if (const auto found = free_.find(size); found != free_.end()) {
       cached_bytes_ -= size;
       return Buffer(free_.extract(found).mapped(), Deleter{shared_from_this(), size});
     }
+    while (!free_.empty() && used_bytes_ + cached_bytes_ > max_bytes_) {
+      const auto largest = free_.extract(std::prev(free_.end()));
+      cached_bytes_ -= largest.key();
+      evicted.push_back(largest.mapped());
+    }
   }
+  for (std::byte* const each : evicted) runtime_->FreePinned(each);
   Result<std::byte*> memory = runtime_->AllocatePinned(size);
   if (!memory) {  // cached buffers of other sizes may hold the memory
     EmptyCache();
     memory = runtime_->AllocatePinned(size);
   }
-  if (!memory) return Fail(memory.error());
-  return Buffer(*memory, Deleter{shared_from_this(), size});
+  if (memory) return Buffer(*memory, Deleter{shared_from_this(), size});
+  const MutexLock lock(mutex_);
+  used_bytes_ -= size;
+  return Fail(memory.error());
 }
 
 void PinnedPool::Deleter::operator()(std::byte* memory) const noexcept {
   PinnedPool& owner = *pool;
   try {
     const MutexLock lock(owner.mutex_);
-    if (bytes <= owner.max_cached_bytes_ - owner.cached_bytes_) {
+    owner.used_bytes_ -= bytes;
+    if (bytes <= owner.max_bytes_ - owner.cached_bytes_) {
       owner.free_.emplace(bytes, memory);
       owner.cached_bytes_ += bytes;
       return;

@@ -53,12 +53,12 @@ class EventPool : public std::enable_shared_from_this<EventPool> {
   std::size_t created_ HORA_GUARDED_BY(mutex_) = 0;
 };
 
-// Caches up to `kept_bytes` of pinned memory in power-of-two sizes, because pinning costs about a
-// millisecond per megabyte. Empties the cache if an allocation fails. Thread-safe. Buffers keep the
-// pool alive.
+// Caches pinned memory in power-of-two sizes, because pinning costs about a millisecond per
+// megabyte. The cache and the buffers in use together stay within `max_bytes`, unless Take exceeds
+// it. Empties the cache if an allocation fails. Thread-safe. Buffers keep the pool alive.
 class PinnedPool : public std::enable_shared_from_this<PinnedPool> {
  public:
-  PinnedPool(std::shared_ptr<DeviceRuntime> runtime, std::size_t kept_bytes);
+  PinnedPool(std::shared_ptr<DeviceRuntime> runtime, std::size_t max_bytes);
   ~PinnedPool();
 
   struct Deleter {
@@ -67,18 +67,23 @@ class PinnedPool : public std::enable_shared_from_this<PinnedPool> {
     void operator()(std::byte* memory) const noexcept;
   };
   using Buffer = std::unique_ptr<std::byte, Deleter>;  // 64-byte aligned at least
-  Result<Buffer> Take(std::size_t bytes);
+  Result<Buffer> Take(std::size_t bytes) { return Take(bytes, /*may_exceed=*/true); }
+  // Returns null if the buffers in use leave no room within the limit.
+  Result<Buffer> TryTake(std::size_t bytes) { return Take(bytes, /*may_exceed=*/false); }
+  static std::size_t CapacityFor(std::size_t bytes);  // the size of such a buffer
 
   std::size_t kept_bytes() const;  // cached, not in use
 
  private:
+  Result<Buffer> Take(std::size_t bytes, bool may_exceed);
   void EmptyCache() noexcept;
 
   const std::shared_ptr<DeviceRuntime> runtime_;
-  const std::size_t max_cached_bytes_;
+  const std::size_t max_bytes_;
   mutable Mutex mutex_;
   std::multimap<std::size_t, std::byte*> free_ HORA_GUARDED_BY(mutex_);
   std::size_t cached_bytes_ HORA_GUARDED_BY(mutex_) = 0;
+  std::size_t used_bytes_ HORA_GUARDED_BY(mutex_) = 0;
 };
 
 // An allocator for one device. `free` must work even after all other objects are destroyed.

@@ -75,20 +75,21 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
   const std::string name = single_host ? fmt::format("0.{}", options.id) : options.network->name();
   return std::make_unique<DeviceLane>(
       host, options.resources.device,
-      DeviceLaneOptions{.rank = options.rank,
-                        .global_ranks = options.global_ranks,
-                        .layout = options.layout,
-                        .name = fmt::format("process set {}", options.id),
-                        .key = fmt::format("{}.{}", name, static_cast<int>(lane)),
-                        .config = options.config.device,
-                        .timeout = options.config.stall_abort,
-                        .abort_reason = AbortReasonOf(options),
-                        .preemption = std::move(preemption),
-                        .store = single_host ? nullptr : options.network->store(),
-                        .flat = !single_host && options.network->flat(),
-                        .assess_network = options.resources.assess_network,
-                        .across = single_host ? std::vector<CollectiveBackend*>()
-                                              : options.network->across(lane)});
+      DeviceLaneOptions{
+          .rank = options.rank,
+          .global_ranks = options.global_ranks,
+          .layout = options.layout,
+          .name = fmt::format("process set {}", options.id),
+          .key = fmt::format("{}.{}", name, static_cast<int>(lane)),
+          .config = options.config.device,
+          .timeout = options.config.stall_abort,
+          .abort_reason = AbortReasonOf(options),
+          .preemption = std::move(preemption),
+          .store = single_host ? nullptr : options.network->store(),
+          .flat = !single_host && options.network->flat(),
+          .assess_network = options.resources.assess_network,
+          .across = single_host ? std::vector<CollectiveBackend*>() : options.network->across(lane),
+          .inside = single_host ? nullptr : options.network->inside(lane)});
 }
 
 }  // namespace

@@ -419,7 +419,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                         "set on all ranks")),
         _engine(_switch("HORA_NCCL_SINGLE_RANK", "call NCCL even with a single rank, to test it")),
         _engine(_bytes("HORA_PINNED_MEMORY_BYTES", 256 << 20,
-                       "pinned memory that a rank caches for copies between host and GPU")),
+                       "limit of a rank's pinned memory for copies between host and GPU")),
     ),
     "Performance": (
         _choice(COMPRESS, "none", ("none", "auto", *CODEC_NAMES),

@@ -145,11 +145,48 @@ TEST(StagedBackend, ForwardsBarrierAndDoesNotRetuneInner) {
   EXPECT_OK(group.backend(0).Execute(barrier));
 }
 
-TEST(StagedBackend, RetainsPinnedMemoryOfAtMostTwoOperations) {
+TEST(StagedBackend, RetainsLittlePinnedMemory) {
   StagedRanks group(ShmBackends(2), kStagedChunk);
   ExpectMixedOps(group, {.edges = {kStagedChunk}}, 200);
-  // Two ranks, two operations with three areas each; powers of two from 4 to 64 KiB.
-  EXPECT_LE(group.device().allocated_pinned(), 2u * 2 * 3 * 5);
+  // Two ranks with four chunks each, and whole calls of powers of two up to 64 KiB.
+  EXPECT_LE(group.device().allocated_pinned(), 2u * 4 * 5);
+}
+
+// The ranks have different limits, and so different numbers of chunks in flight.
+TEST(StagedBackend, PinsNoMoreThanTheLimitOrOneChunk) {
+  constexpr std::size_t kBytes = 100 * kStagedChunk;
+  const std::vector<Bytes> operands = {RandomBytes(kBytes, 1), RandomBytes(kBytes, 2)};
+  Bytes sums(kBytes);
+  for (std::size_t i = 0; i < kBytes; ++i) {
+    sums[i] = static_cast<std::byte>(std::to_integer<int>(operands[0][i]) +
+                                     std::to_integer<int>(operands[1][i]));
+  }
+  TcpRanks group(2);
+  group.RunOk([&](int rank, CollectiveBackend& inner) {
+    const auto own = static_cast<std::size_t>(rank);
+    const std::size_t chunks = 5 * own;
+    const auto device = std::make_shared<SimulatedDevice>();
+    const OwnedStream stream = OwnedStream::Create(device, 0, false).value();
+    Bytes values = operands[own], input = values;
+    std::vector<Bytes> gathered(2, Bytes(kBytes));
+    const ByteStream memory({std::span(values)});
+    CollectiveCall reduce = AllreduceCall(Params(DType::kUInt8, ReduceOp::kSum), 2, memory, memory);
+    CollectiveCall gather =
+        AllgatherCall(ByteStream({std::span(input)}),
+                      {ByteStream({std::span(gathered[0])}), ByteStream({std::span(gathered[1])})});
+    StagedBackend staged(device, 0, std::make_shared<PinnedPool>(device, chunks * kStagedChunk),
+                         inner, {.rank = rank, .chunk_bytes = kStagedChunk});
+    for (CollectiveCall* const call : {&reduce, &gather}) {
+      call->stream = stream.get();
+      EXPECT_OK(staged.Execute(*call));
+      EXPECT_LE(device->allocated_pinned(), std::max<std::size_t>(chunks, 1));
+    }
+    EXPECT_EQ(device->largest_pinned(), kStagedChunk);
+    EXPECT_OK(DrainStream(*device, 0, stream.get(), std::chrono::seconds(60), Status::Ok));
+    EXPECT_TRUE(values == sums);
+    EXPECT_TRUE(gathered == operands);
+    return Status::Ok();
+  });
 }
 
 // --- Adasum --------------------------------------------------------------------------------------

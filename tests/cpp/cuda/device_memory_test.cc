@@ -120,6 +120,19 @@ TEST_F(DeviceMemoryTest, PinnedMemoryIsCachedBySizeUpToTheLimit) {
   EXPECT_EQ(device_->allocated_pinned(), 2u);
 }
 
+TEST_F(DeviceMemoryTest, PinnedLimitCoversBuffersInUseAndTheCache) {
+  const auto pool = std::make_shared<PinnedPool>(device_, 16u << 10);
+  PinnedPool::Buffer first = pool->TryTake(8u << 10).value();
+  PinnedPool::Buffer second = pool->TryTake(8u << 10).value();
+  ASSERT_TRUE(first != nullptr && second != nullptr);
+  EXPECT_TRUE(pool->TryTake(1).value() == nullptr);
+  second.reset();
+  const PinnedPool::Buffer smaller = pool->TryTake(1).value();
+  EXPECT_TRUE(smaller != nullptr);
+  EXPECT_EQ(pool->kept_bytes(), 0u);
+  EXPECT_EQ(device_->allocated_pinned(), 2u);
+}
+
 TEST_F(DeviceMemoryTest, PinnedMemoryOutlivesItsPool) {
   auto pool = std::make_shared<PinnedPool>(device_, 1u << 20);
   {

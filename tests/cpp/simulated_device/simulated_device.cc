@@ -213,6 +213,7 @@ Result<std::byte*> SimulatedDevice::AllocatePinned(std::size_t bytes) {
   if (Status status = Call("pin", 0); !status.ok()) return Fail(status);
   ++allocations_;
   ++allocated_pinned_;
+  if (bytes > largest_pinned_) largest_pinned_ = bytes;
   return static_cast<std::byte*>(std::aligned_alloc(256, (bytes + 255) / 256 * 256));
 }
 

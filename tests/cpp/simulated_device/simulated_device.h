@@ -78,6 +78,7 @@ class SimulatedDevice final : public DeviceRuntime {
   int allocations() const { return allocations_; }                    // device and pinned, in total
   std::size_t allocated_device() const { return allocated_device_; }  // live allocations
   std::size_t allocated_pinned() const { return allocated_pinned_; }
+  std::size_t largest_pinned() const { return largest_pinned_; }  // in bytes, of one thread's calls
 
  private:
   struct Capture {
@@ -98,6 +99,7 @@ class SimulatedDevice final : public DeviceRuntime {
   std::atomic<int> allocations_{0};
   std::atomic<std::size_t> allocated_device_{0};
   std::atomic<std::size_t> allocated_pinned_{0};
+  std::atomic<std::size_t> largest_pinned_{0};
   std::atomic<int> alive_{0};  // streams and events
   Mutex captures_mutex_;
   std::map<void*, Capture> captures_ HORA_GUARDED_BY(captures_mutex_);  // by origin stream

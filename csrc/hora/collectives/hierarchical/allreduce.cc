@@ -1,7 +1,8 @@
 // The allreduce algorithms of HierarchicalBackend. columns.h defines "column".
-#include <array>
+#include <utility>
 #include <vector>
 
+#include "hora/collectives/check_call.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 #include "hora/collectives/tensor_sections.h"
@@ -37,10 +38,14 @@ std::vector<ByteRange> SectionRangesOfColumn(const SectionGroup& step, DType dty
 
 }  // namespace
 
-// Reduces the ranges of the batch that ranges_of(k) returns through column k.
-template <class RangesOf>
-Status HierarchicalBackend::AllreduceStep(CollectiveCall& call, int columns,
-                                          const RangesOf& ranges_of) {
+HierarchicalBackend::AllreduceStages HierarchicalBackend::StagesOf(CollectiveCall& call,
+                                                                   const SectionGroup& step) const {
+  const int columns = AllreduceColumns(call);
+  const auto ranges_of = [&](int column) {
+    if (call.params.compression.is_on())
+      return SectionRangesOfColumn(step, call.params.dtype, column, columns);
+    return std::vector{ColumnRange({step.offset, step.offset + step.bytes}, column, columns)};
+  };
   CollectiveCall scatter = MakeSubCall(call, OpKind::kReducescatter, local_size());
   CollectiveCall blank = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
   CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
@@ -74,37 +79,47 @@ Status HierarchicalBackend::AllreduceStep(CollectiveCall& call, int columns,
     across.bytes_per_rank = {across.outputs[0].size()};
     across.residuals = residuals.Take();
   }
-  Status status = inside_->Execute(scatter);
-  if (status.ok()) status = RunAcross(column_calls);
-  if (status.ok()) status = inside_->Execute(gather);
-  return status;
+  return {std::move(scatter), std::move(column_calls), std::move(gather)};
+}
+
+bool HierarchicalBackend::IsSmallAllreduce(const CollectiveCall& call) const {
+  return !call.params.compression.is_on() &&
+         call.bytes_per_rank[0] <= std::max(small_bytes_, kInlineBytes);
+}
+
+// The blocks of a codec follow the columns, so their number must not depend on the batch.
+int HierarchicalBackend::AllreduceColumns(const CollectiveCall& call) const {
+  return call.params.compression.is_on() ? columns_ : ColumnsFor(call.bytes_per_rank[0]);
+}
+
+std::uint64_t HierarchicalBackend::AllreduceStepBytes(const CollectiveCall& call) const {
+  const bool is_cached =
+      !call.params.compression.is_on() && UsesCachedChunks(call, layout_.hosts());
+  return (is_cached ? kCachedChunkBytes : ColumnChunkBytes(call)) *
+         static_cast<std::uint64_t>(AllreduceColumns(call));
+}
+
+bool HierarchicalBackend::IsOneStepAllreduce(const CollectiveCall& call) const {
+  return call.params.kind == OpKind::kAllreduce && UsesColumns(call) &&
+         call.bytes_per_rank[0] != 0 && !IsSmallAllreduce(call) &&
+         call.bytes_per_rank[0] <= AllreduceStepBytes(call);
+}
+
+HierarchicalBackend::AllreduceStages HierarchicalBackend::StagesOfOneStep(
+    CollectiveCall& call) const {
+  CheckCall(call, rank_, layout_.size());
+  return StagesOf(call, SplitIntoSteps(call, AllreduceStepBytes(call)).front());
 }
 
 Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
-  const std::uint64_t total = call.bytes_per_rank[0];
-  if (total == 0) return Status::Ok();
-  // The blocks of a codec follow the columns, so their number must not depend on the batch.
-  const int columns = call.params.compression.is_on() ? columns_ : ColumnsFor(total);
-  const auto width = static_cast<std::uint64_t>(columns);
-  if (call.params.compression.is_on()) {
-    for (const SectionGroup& step : GroupSections(call, ColumnChunkBytes(call) * width)) {
-      const auto ranges_of = [&](int column) {
-        return SectionRangesOfColumn(step, call.params.dtype, column, columns);
-      };
-      if (Status status = AllreduceStep(call, columns, ranges_of); !status.ok()) return status;
-    }
-    return Status::Ok();
-  }
-  if (total <= std::max(small_bytes_, kInlineBytes)) return SmallAllreduce(call);
-  const std::uint64_t chunk_bytes =
-      UsesCachedChunks(call, layout_.hosts()) ? kCachedChunkBytes : ColumnChunkBytes(call);
-  const std::uint64_t steps = CeilDivide(total, chunk_bytes * width);
-  const EvenSplit split(total, steps);
-  for (std::uint64_t step = 0; step < steps; ++step) {
-    const auto ranges_of = [&](int column) {
-      return std::array{ColumnRange(StepRange(split, step), column, columns)};
-    };
-    if (Status status = AllreduceStep(call, columns, ranges_of); !status.ok()) return status;
+  if (call.bytes_per_rank[0] == 0) return Status::Ok();
+  if (IsSmallAllreduce(call)) return SmallAllreduce(call);
+  for (const SectionGroup& step : SplitIntoSteps(call, AllreduceStepBytes(call))) {
+    AllreduceStages stages = StagesOf(call, step);
+    Status status = inside_->Execute(stages.scatter);
+    if (status.ok()) status = RunAcross(stages.across);
+    if (status.ok()) status = inside_->Execute(stages.gather);
+    if (!status.ok()) return status;
   }
   return Status::Ok();
 }

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "hora/collectives/collective_backend.h"
+#include "hora/collectives/tensor_sections.h"
 #include "hora/tensor/host_layout.h"
 
 namespace hora {
@@ -59,12 +60,24 @@ class HierarchicalBackend final : public CollectiveBackend {
   bool TryStart(const CollectiveCall& call) override;
   CallPipeline* pipeline() override { return whole_->pipeline(); }
 
+  // The calls of one step of a large allreduce, in their order.
+  struct AllreduceStages {
+    CollectiveCall scatter;              // for `inside`
+    std::vector<CollectiveCall> across;  // by index of `across`; those without bytes are skipped
+    CollectiveCall gather;               // for `inside`
+  };
+  // Returns whether Execute runs the call as one such step. Ignores the call's streams.
+  bool IsOneStepAllreduce(const CollectiveCall& call) const;
+  AllreduceStages StagesOfOneStep(CollectiveCall& call) const;
+
  private:
   bool UsesColumns(const CollectiveCall& call) const;
   Status RunInColumns(CollectiveCall& call);
   Status Allreduce(CollectiveCall& call);
-  template <class RangesOf>
-  Status AllreduceStep(CollectiveCall& call, int columns, const RangesOf& ranges_of);
+  bool IsSmallAllreduce(const CollectiveCall& call) const;
+  int AllreduceColumns(const CollectiveCall& call) const;
+  std::uint64_t AllreduceStepBytes(const CollectiveCall& call) const;
+  AllreduceStages StagesOf(CollectiveCall& call, const SectionGroup& step) const;
   Status SmallAllreduce(CollectiveCall& call);
   Status Allgather(CollectiveCall& call);
   Status Broadcast(CollectiveCall& call);

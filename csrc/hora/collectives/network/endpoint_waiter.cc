@@ -62,7 +62,8 @@ std::function<void()> WakeCallback(const EndpointWaiterOptions& options) {
 }
 
 Status AwaitEndpoint(const EndpointWaiterOptions& options, const std::function<bool()>& has_work,
-                     const std::function<WaitStep()>& step) {
+                     const std::function<WaitStep()>& step, Duration poll_interval) {
+  const Duration longest_sleep = std::min(poll_interval, kLongestSleep);
   const ThreadPolling polling(options.transport.get());
   const bool spins = !options.wait.SleepsAtOnce();
   // The phases of the wait, which restart whenever there is progress.
@@ -92,7 +93,7 @@ Status AwaitEndpoint(const EndpointWaiterOptions& options, const std::function<b
       if (!is_active) {
         if (spins && !backoff) backoff.emplace(options.wait, now, WaitLimits::OfThisThread());
         if (!spins || !backoff->Take(now))
-          SleepUntil(options, has_work, std::min(deadline, now + kLongestSleep));
+          SleepUntil(options, has_work, std::min(deadline, now + longest_sleep));
         continue;
       }
     }

@@ -44,9 +44,11 @@ std::function<void()> WakeCallback(const EndpointWaiterOptions& options);
 enum class WaitStep : std::uint8_t { kIdle, kProgress, kDone };
 
 // Calls `step` until it returns kDone. Polls the transport as the wait policy allows, and then
-// sleeps unless `has_work` returns true. Yields to urgent work between steps. Fails with the abort
-// reason, or with kTimeout and no message if the steps stay idle for the timeout.
+// sleeps for at most `poll_interval`, unless `has_work` returns true. Yields to urgent work between
+// steps. Fails with the abort reason, or with kTimeout and no message if the steps stay idle for
+// the timeout.
 Status AwaitEndpoint(const EndpointWaiterOptions& options, const std::function<bool()>& has_work,
-                     const std::function<WaitStep()>& step);
+                     const std::function<WaitStep()>& step,
+                     Duration poll_interval = Duration::max());
 
 }  // namespace hora

@@ -22,7 +22,7 @@ Status NetworkBackend::Execute(CollectiveCall& call) {
     return Status::Ok();
   }
   Start(call, nullptr);
-  const Result<bool> is_finished = AwaitOldest([] { return false; });
+  const Result<bool> is_finished = AwaitOldest([] { return false; }, Duration::max());
   return is_finished ? Status::Ok() : is_finished.error();
 }
 
@@ -49,10 +49,12 @@ void NetworkBackend::StartCall(Chain& chain, CollectiveCall call) {
       {.operation = chain.operation, .signature = chain.started_calls++, .call = std::move(call)});
 }
 
-Result<bool> NetworkBackend::AwaitOldest(const std::function<bool()>& should_return) {
+Result<bool> NetworkBackend::AwaitOldest(const std::function<bool()>& should_return,
+                                         Duration poll_interval) {
   if (!failure_.ok()) return Fail(failure_);
   Check(!chains_.empty(), "a chain has started");
-  if (Status status = AdvanceUntil(should_return); failure_.ok()) failure_ = std::move(status);
+  if (Status status = AdvanceUntil(should_return, poll_interval); failure_.ok())
+    failure_ = std::move(status);
   if (!failure_.ok()) {
     Cancel();
     return Fail(failure_);
@@ -63,7 +65,8 @@ Result<bool> NetworkBackend::AwaitOldest(const std::function<bool()>& should_ret
 }
 
 // Also returns once the oldest chain has finished, or Advance has set failure_.
-Status NetworkBackend::AdvanceUntil(const std::function<bool()>& should_return) {
+Status NetworkBackend::AdvanceUntil(const std::function<bool()>& should_return,
+                                    Duration poll_interval) {
   const Chain& oldest = chains_.front();
   if (oldest.is_finished) return Status::Ok();
   TimePoint seen_transfer = runner_->last_transfer();
@@ -77,7 +80,7 @@ Status NetworkBackend::AdvanceUntil(const std::function<bool()>& should_return) 
     if (oldest.is_finished || !failure_.ok() || should_return()) return kDone;
     return needs_attention || has_advanced ? kProgress : kIdle;
   };
-  Status status = AwaitEndpoint(options_, has_work, std::cref(step));
+  Status status = AwaitEndpoint(options_, has_work, std::cref(step), poll_interval);
   if (status.code() != StatusCode::kTimeout) return status;
   return TransferTimeoutError(options_, ToString(oldest.kind),
                               runner_->AwaitedRanks(oldest.operation));

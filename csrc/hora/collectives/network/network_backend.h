@@ -40,12 +40,13 @@ class NetworkBackend final : public CollectiveBackend, private CallPipeline {
   };
 
   void Start(CollectiveCall first, NextCall next) override;
-  Result<bool> AwaitOldest(const std::function<bool()>& should_return) override;
+  Result<bool> AwaitOldest(const std::function<bool()>& should_return,
+                           Duration poll_interval) override;
   void Cancel() override;
 
   void StartCall(Chain& chain, CollectiveCall call);
   void Advance();
-  Status AdvanceUntil(const std::function<bool()>& should_return);
+  Status AdvanceUntil(const std::function<bool()>& should_return, Duration poll_interval);
 
   const HostLayout layout_;
   const std::vector<int> racks_;

@@ -4,6 +4,7 @@
 #include <chrono>
 #include <utility>
 
+#include "hora/base/check.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/handoff.h"
@@ -17,18 +18,22 @@ constexpr Duration kPollInterval = std::chrono::milliseconds(1);
 constexpr Duration kDrainTimeoutAfterFailure = std::chrono::seconds(1);
 // From this size on, a separate copy-engine transfer is cheaper than a batched copy kernel.
 constexpr std::uint64_t kLargeCopy = 64u << 10;
+// Up to this number, small copies also use the copy engine, which needs no free multiprocessor.
+constexpr std::ptrdiff_t kMaxUnbatchedCopies = 8;
 
 }  // namespace
 
-Transfers::Transfers(std::shared_ptr<DeviceRuntime> runtime, int device,
-                     std::shared_ptr<PinnedPool> pinned, const StagingOptions& options)
+StagingTransfers::StagingTransfers(std::shared_ptr<DeviceRuntime> runtime, int device,
+                                   std::shared_ptr<PinnedPool> pinned,
+                                   const StagingOptions& options, std::size_t window_bytes)
     : runtime_(std::move(runtime)),
       device_(device),
       pinned_(std::move(pinned)),
       options_(options),
+      window_bytes_(window_bytes),
       events_(std::make_shared<EventPool>(runtime_, device_)) {}
 
-Transfers::~Transfers() {
+StagingTransfers::~StagingTransfers() {
   if (!to_host_) return;
   const TimePoint deadline =
       Now() + (failed_ ? std::min(kDrainTimeoutAfterFailure, options_.timeout)  //
@@ -37,7 +42,7 @@ Transfers::~Transfers() {
   const bool to_device_idle = Drain(to_device_->get(), deadline);
   if (to_host_idle && to_device_idle) return;
   // Leak the memory: the device could still write to it after it was reused.
-  for (std::deque<StagingArea>* const areas : {&current_, &previous_}) {
+  for (std::list<StagingArea>* const areas : {&taken_, &released_}) {
     for (StagingArea& area : *areas) static_cast<void>(area.memory.release());
   }
   static_cast<void>(new OwnedStream(std::move(*to_host_)));
@@ -45,14 +50,14 @@ Transfers::~Transfers() {
 }
 
 // Returns whether the stream is known to be idle, which includes a lost device.
-bool Transfers::Drain(DeviceStream stream, TimePoint deadline) noexcept {
+bool StagingTransfers::Drain(DeviceStream stream, TimePoint deadline) noexcept {
   const Result<EventPool::Lease> end = events_->Take();
   Status status = end ? runtime_->Record(**end, stream) : end.error();
   if (status.ok()) status = runtime_->Await(**end, deadline);
   return status.ok() || status.code() == StatusCode::kInternal;
 }
 
-Status Transfers::CreateStreams() {
+Status StagingTransfers::CreateStreams() {
   Result<OwnedStream> to_host = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
   if (!to_host) return to_host.error();
   Result<OwnedStream> to_device = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
@@ -62,43 +67,38 @@ Status Transfers::CreateStreams() {
   return Status::Ok();
 }
 
-Status Transfers::BeginOperation(const CollectiveCall& call) {
+DeviceStream StagingTransfers::StreamOf(Direction direction) const {
+  return direction == Direction::kToHost ? to_host_->get() : to_device_->get();
+}
+
+void StagingTransfers::Describe(const CollectiveCall& call) {
   operation_ = ToString(call.params.kind);
   bytes_ = 0;
   for (const ByteStream& stream : call.outputs) bytes_ += stream.size();
-  last_to_device_.reset();
-  if (!to_host_) {
-    if (Status status = CreateStreams(); !status.ok()) return WithContext(status);
-  }
-  while (!previous_.empty()) {
-    const EventPool::Lease& used = previous_.front().used;
-    const Result<bool> done = used ? runtime_->IsDone(*used) : true;
-    if (!done) return WithContext(done.error());
-    if (!*done) break;
-    previous_.pop_front();
-  }
-  const Result<EventPool::Lease> ready = events_->Take();
-  if (!ready) return WithContext(ready.error());
-  Status status = runtime_->Record(**ready, call.stream);
-  if (status.ok()) status = runtime_->Wait(to_host_->get(), **ready);
-  if (status.ok()) status = runtime_->Wait(to_device_->get(), **ready);
-  return WithContext(status);
 }
 
-Status Transfers::EndOperation(DeviceStream stream) {
-  if (last_to_device_) {  // the device-to-host copies have already been awaited
-    if (Status status = runtime_->Wait(stream, *last_to_device_); !status.ok())
-      return WithContext(status);
+Result<EventPool::Lease> StagingTransfers::Mark(DeviceStream stream) {
+  if (!to_host_) {
+    if (Status status = CreateStreams(); !status.ok()) return Fail(WithContext(status));
   }
-  for (const StagingArea& area : previous_) {
-    if (Status status = Await(area); !status.ok()) return status;
+  Result<EventPool::Lease> event = events_->Take();
+  const Status status = event ? runtime_->Record(**event, stream) : event.error();
+  if (!status.ok()) return Fail(WithContext(status));
+  return event;
+}
+
+Status StagingTransfers::OrderAfter(Direction direction, std::span<const EventPool::Lease> events) {
+  for (const EventPool::Lease& event : events) {
+    if (Status status = OrderAfter(StreamOf(direction), event); !status.ok()) return status;
   }
-  previous_.clear();
-  previous_.swap(current_);
   return Status::Ok();
 }
 
-void Transfers::Abandon(DeviceStream stream) noexcept {
+Status StagingTransfers::OrderAfter(DeviceStream stream, const EventPool::Lease& event) {
+  return event ? WithContext(runtime_->Wait(stream, *event)) : Status::Ok();
+}
+
+void StagingTransfers::Abandon(DeviceStream stream) noexcept {
   failed_ = true;
   if (!to_host_) return;
   for (const DeviceStream own : {to_host_->get(), to_device_->get()}) {
@@ -108,77 +108,134 @@ void Transfers::Abandon(DeviceStream stream) noexcept {
   }
 }
 
-Result<StagingArea*> Transfers::Take(std::size_t bytes) {
-  StagingArea area;
-  if (bytes != 0) {
-    Result<PinnedPool::Buffer> memory = pinned_->Take(bytes);
-    if (!memory) return Fail(WithContext(memory.error()));
-    area.memory = std::move(*memory);
-  }
-  return &current_.emplace_back(std::move(area));
-}
-
-Status Transfers::CopyToHost(std::span<const SegmentCopy> copies, StagingArea& area) {
-  if (copies.empty()) return Status::Ok();
-  const Status status = area.used ? runtime_->Wait(to_host_->get(), *area.used) : Status::Ok();
-  return WithContext(status.ok() ? Copy(copies, area, to_host_->get()) : status);
-}
-
-Status Transfers::CopyToDevice(std::span<const SegmentCopy> copies, StagingArea& area) {
-  if (copies.empty()) return Status::Ok();
-  Status status = Copy(copies, area, to_device_->get());
-  if (status.ok()) last_to_device_ = area.used;
-  return WithContext(status);
-}
-
-Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area,
-                       DeviceStream stream) {
-  const bool batched = copies.size() > 1;
-  small_.clear();
-  for (const SegmentCopy& copy : copies) {
-    if (batched && copy.elements < kLargeCopy) {
-      small_.push_back(copy);
-      continue;
+// Prefers a released area, because the pool frees a buffer that exceeds its limit.
+Result<StagingArea*> StagingTransfers::TryTake(std::size_t bytes, bool is_optional) {
+  if (bytes == 0) return &taken_.emplace_back();
+  const std::size_t capacity = PinnedPool::CapacityFor(bytes);
+  for (; !released_.empty(); released_.pop_front()) {
+    StagingArea& oldest = released_.front();
+    const Result<bool> is_done = IsDone(oldest);
+    if (!is_done) return Fail(is_done.error());
+    if (!*is_done) break;
+    if (oldest.memory.get_deleter().bytes == capacity) {
+      oldest.used.reset();
+      taken_.splice(taken_.end(), released_, released_.begin());
+      return &oldest;
     }
-    Status status = runtime_->Copy(copy.to, copy.from, copy.elements, stream);
-    if (!status.ok()) return status;
+    held_bytes_ -= oldest.memory.get_deleter().bytes;
   }
-  if (!small_.empty()) {
-    Status status = runtime_->CopyMany(small_, {.dtype = DType::kUInt8}, stream);
-    if (!status.ok()) return status;
+  const bool is_first = held_bytes_ == 0;
+  if (!is_first && held_bytes_ + capacity > window_bytes_) return nullptr;
+  Result<PinnedPool::Buffer> memory =
+      is_first && !is_optional ? pinned_->Take(bytes) : pinned_->TryTake(bytes);
+  if (!memory) return Fail(WithContext(memory.error()));
+  if (*memory == nullptr) return nullptr;
+  held_bytes_ += capacity;
+  return &taken_.emplace_back(StagingArea{.memory = std::move(*memory)});
+}
+
+void StagingTransfers::Release(StagingArea& area) {
+  const auto is_area = [&](const StagingArea& each) { return &each == &area; };
+  const auto found = std::ranges::find_if(taken_, is_area);
+  Check(found != taken_.end(), "a released area was taken");
+  if (area.memory == nullptr) {
+    taken_.erase(found);
+  } else {
+    released_.splice(released_.end(), taken_, found);
   }
-  Result<EventPool::Lease> used = events_->Take();
+}
+
+Status StagingTransfers::Copy(Direction direction, std::span<const StagedRange> ranges,
+                              StagingArea& area) {
+  copies_.clear();
+  for (const StagedRange& range : ranges) {
+    std::byte* host = range.host.data();
+    const std::byte* end = nullptr;  // of the previous segment, which an adjacent one extends
+    range.device->ForEachSegment(range.offset, range.host.size(), [&](std::span<std::byte> part) {
+      if (part.data() == end) {
+        copies_.back().elements += part.size();
+      } else if (direction == Direction::kToHost) {
+        copies_.push_back({part.data(), host, part.size()});
+      } else {
+        copies_.push_back({host, part.data(), part.size()});
+      }
+      end = part.data() + part.size();
+      host += part.size();
+    });
+  }
+  if (copies_.empty()) return Status::Ok();
+  if (Status status = Enqueue(StreamOf(direction)); !status.ok()) return WithContext(status);
+  Result<EventPool::Lease> used = Mark(StreamOf(direction));
   if (!used) return used.error();
-  if (Status status = runtime_->Record(**used, stream); !status.ok()) return status;
   area.used = std::move(*used);
   return Status::Ok();
 }
 
-Status Transfers::Await(const StagingArea& area) {
-  if (!area.used) return Status::Ok();
+Status StagingTransfers::Enqueue(DeviceStream stream) {
+  const auto is_large = [](const SegmentCopy& copy) { return copy.elements >= kLargeCopy; };
+  auto batched = std::partition(copies_.begin(), copies_.end(), is_large);
+  if (copies_.end() - batched <= kMaxUnbatchedCopies) batched = copies_.end();
+  for (const SegmentCopy& copy : std::span(copies_.begin(), batched)) {
+    Status status = runtime_->Copy(copy.to, copy.from, copy.elements, stream);
+    if (!status.ok()) return status;
+  }
+  if (batched == copies_.end()) return Status::Ok();
+  return runtime_->CopyMany({batched, copies_.end()}, {.dtype = DType::kUInt8}, stream);
+}
+
+Status StagingTransfers::AbortReason() const {
+  return options_.abort_reason ? options_.abort_reason() : Status::Ok();
+}
+
+Result<bool> StagingTransfers::IsDone(const StagingArea& area) {
+  if (!area.used) return true;
+  Result<bool> is_done = runtime_->IsDone(*area.used);
+  if (!is_done) return Fail(WithContext(is_done.error()));
+  if (Status status = AbortReason(); !status.ok()) return Fail(std::move(status));
+  return is_done;
+}
+
+Result<bool> StagingTransfers::Await(const StagingArea& area,
+                                     const std::function<bool()>& should_return) {
+  if (!area.used) return true;
   const TimePoint deadline = Now() + options_.timeout;
-  while (true) {
+  while (!should_return || !should_return()) {
     const TimePoint now = Now();
-    Status status = runtime_->Await(*area.used, std::min(deadline, now + kPollInterval));
-    if (status.ok()) return status;
-    if (status.code() != StatusCode::kTimeout) return WithContext(status);
+    const Status status = runtime_->Await(*area.used, std::min(deadline, now + kPollInterval));
+    if (!status.ok() && status.code() != StatusCode::kTimeout) return Fail(WithContext(status));
+    if (Status reason = AbortReason(); !reason.ok()) return Fail(std::move(reason));
+    if (status.ok()) return true;
     HandOffIfDue();
-    if (options_.abort_reason) {
-      if (Status result = options_.abort_reason(); !result.ok()) return result;
-    }
     if (options_.preemption.requested && options_.preemption.requested()) {
-      if (Status result = options_.preemption.yield(); !result.ok()) return result;
+      if (Status result = options_.preemption.yield(); !result.ok()) return Fail(std::move(result));
     }
     if (now < deadline) continue;
-    return WithContext(
+    return Fail(WithContext(
         Error(StatusCode::kStalled,
               "timed out after {:.3g} s waiting for a copy; earlier work on the stream may never "
               "finish, for example a kernel that hangs or waits for another rank",
-              Seconds(options_.timeout)));
+              Seconds(options_.timeout))));
+  }
+  return false;
+}
+
+Status StagingTransfers::AwaitReleased(const std::function<bool()>& should_return) {
+  Check(!released_.empty(), "a released area holds the memory for which a chunk waits");
+  const Result<bool> is_done = Await(released_.front(), should_return);
+  // Later queries of the event are unnecessary.
+  if (is_done.value_or(false)) released_.front().used.reset();
+  return is_done ? Status::Ok() : is_done.error();
+}
+
+Result<StagingArea*> StagingTransfers::AwaitArea(std::size_t bytes, bool is_optional) {
+  while (true) {
+    Result<StagingArea*> area = TryTake(bytes, is_optional);
+    if (!area || *area != nullptr || released_.empty()) return area;
+    if (Status status = AwaitReleased(); !status.ok()) return Fail(std::move(status));
   }
 }
 
-Status Transfers::WithContext(Status status) const {
+Status StagingTransfers::WithContext(Status status) const {
   if (status.ok()) return status;
   const bool is_device_lost = status.code() == StatusCode::kInternal;
   return Error(

@@ -81,6 +81,7 @@ struct DeviceLane::Opened {
   std::shared_ptr<StagedBackend> staged;
   std::unique_ptr<CollectiveBackend> direct;  // NCCL or hierarchical; null if all is staged
   NcclBackend* nccl = nullptr;                // points into `direct`
+  std::unique_ptr<ColumnPipeline> columns;    // null unless `direct` is hierarchical
 };
 
 struct DeviceLane::Opening {
@@ -178,7 +179,8 @@ Status DeviceLane::Open() {
       launch_lock_ = LaunchLock::Of(local.gpu);
     }
     // Creation synchronizes the device and the ranks, so it needs a place in the launch order too.
-    const Result<LaunchGuard> guard = LockLaunches(*opening.opened, /*is_reserved=*/false);
+    const Result<LaunchGuard> guard =
+        LockLaunches(*opening.opened, /*is_reserved=*/false, launch_group_, host_);
     if (!guard) return guard.error();
     if (Status status = CreateNccl(opening); !status.ok()) return ReportFailedStart(status);
   }
@@ -217,13 +219,44 @@ void DeviceLane::MakeBackends(Opening& opening) {
   const HostLayout& layout = options_.layout;
   const std::vector<int> columns = ColumnsOfRank(layout, options_.rank);
   HierarchicalBackend::Backends across;
+  std::vector<StagedBackend*> staged_columns;
   for (std::size_t i = 0; i < options_.across.size(); ++i) {
-    across.push_back(
+    auto staged =
         MakeStagedBackend(opened, *options_.across[i], layout.host_of(options_.rank),
-                          options_.global_ranks.Subset(RanksOfColumn(layout, columns[i]))));
+                          options_.global_ranks.Subset(RanksOfColumn(layout, columns[i])));
+    staged_columns.push_back(staged.get());
+    across.push_back(std::move(staged));
   }
-  opened.direct = std::make_unique<HierarchicalBackend>(layout, options_.rank, std::move(nccl),
-                                                        std::move(across), opened.staged);
+  auto hierarchy = std::make_unique<HierarchicalBackend>(layout, options_.rank, std::move(nccl),
+                                                         std::move(across), opened.staged);
+  opened.columns = std::make_unique<ColumnPipeline>(*hierarchy, HostOfColumns(opened),
+                                                    std::move(staged_columns), *opened.runtime);
+  opened.direct = std::move(hierarchy);
+}
+
+// The pipeline holds the lock only while it launches, so the communicator's ranks suffice.
+ColumnPipeline::Host DeviceLane::HostOfColumns(Opened& opened) {
+  const HostLayout& layout = options_.layout;
+  const int host = layout.host_of(options_.rank);
+  LaunchGroup local = launch_group_;
+  local.rank = layout.local_of(options_.rank);
+  local.size = layout.size_of(host);
+  local.global_ranks = options_.global_ranks.Subset(layout.ranks_of(host));
+  const auto with_launch_lock = [this, &opened, local](bool is_reserved,
+                                                       const std::function<Status()>& while_waiting,
+                                                       const std::function<Status()>& launch) {
+    LaunchGroup group = local;
+    group.preemption.yield = [&] {
+      const Status status = while_waiting();
+      return status.ok() && local.preemption.yield ? local.preemption.yield() : status;
+    };
+    const Result<LaunchGuard> guard = LockLaunches(opened, is_reserved, group, *options_.inside);
+    return guard ? launch() : guard.error();
+  };
+  return {.size = local.size,
+          .device = opened.nccl,
+          .memory = options_.inside,
+          .with_launch_lock = with_launch_lock};
 }
 
 std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
@@ -378,17 +411,19 @@ std::shared_ptr<void> DeviceLane::ReserveLaunch() const {
 Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunchesFor(const OpParams& params,
                                                             bool is_reserved) {
   if (&BackendFor(params) == opened_->staged.get()) return nullptr;
-  return LockLaunches(*opened_, is_reserved);
+  return LockLaunches(*opened_, is_reserved, launch_group_, host_);
 }
 
-Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunches(Opened& opened, bool is_reserved) {
-  if (launch_group_.size == 1) return nullptr;  // its operations wait for no other GPU
+Result<DeviceLane::LaunchGuard> DeviceLane::LockLaunches(Opened& opened, bool is_reserved,
+                                                         const LaunchGroup& group,
+                                                         CollectiveBackend& ranks) {
+  if (group.size == 1) return nullptr;  // its operations wait for no other GPU
   Status status;
   if (is_reserved) {
-    const LaunchLock::State state = launch_lock_->Acquire(launch_group_.priority, Now());
+    const LaunchLock::State state = launch_lock_->Acquire(group.priority, Now());
     hora::Check(state == LaunchLock::State::kAvailable, "a reserved launch lock is available");
   } else {
-    status = AcquireOnAllRanks(*launch_lock_, *opened.runtime, host_, launch_group_);
+    status = AcquireOnAllRanks(*launch_lock_, *opened.runtime, ranks, group);
   }
   if (!status.ok()) return Fail(std::move(status));
   LaunchGuard guard(launch_lock_.get(), [this, stream = opened.stream.get()](LaunchLock* lock) {
@@ -407,6 +442,15 @@ CollectiveBackend& DeviceLane::BackendFor(const OpParams& params) {
   if (is_compressed && opened_->direct.get() == opened_->nccl) return *opened_->staged;
   if (opened_->direct != nullptr && opened_->direct->Supports(params)) return *opened_->direct;
   return *opened_->staged;
+}
+
+// Within a host, or through a plugin, the inner calls block, so no two operations could overlap.
+DevicePipeline* DeviceLane::PipelineFor(const CollectiveCall& call) {
+  if (host_.pipeline() == nullptr) return nullptr;
+  const CollectiveBackend& backend = BackendFor(call.params);
+  DevicePipeline* pipeline = opened_->columns.get();
+  if (&backend == opened_->staged.get()) pipeline = opened_->staged.get();
+  return pipeline != nullptr && pipeline->CanStart(call) ? pipeline : nullptr;
 }
 
 // NCCL's algorithms combine the ranks in an order that depends on the size of the call and on the

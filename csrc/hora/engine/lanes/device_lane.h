@@ -19,6 +19,7 @@
 #include "hora/collectives/nccl/launch_order.h"
 #include "hora/collectives/nccl/nccl_backend.h"
 #include "hora/collectives/preemption.h"
+#include "hora/collectives/staged/column_pipeline.h"
 #include "hora/collectives/staged/staged_backend.h"
 #include "hora/engine/lanes/gpu_backend_selection.h"
 #include "hora/engine/resources/device_context.h"
@@ -51,6 +52,7 @@ struct DeviceLaneOptions {
   bool flat = false;             // HORA_BACKEND disables hierarchical collectives
   std::function<NetworkAssessment()> assess_network;  // called only if the set spans hosts
   std::vector<CollectiveBackend*> across;  // for host memory, one for each column of this rank
+  CollectiveBackend* inside = nullptr;     // for host memory, over the ranks of this host
 };
 
 // Owns a stream and the GPU backends: NCCL, within each host or across all ranks, and the staged
@@ -62,8 +64,8 @@ struct DeviceLaneOptions {
 // AwaitResult, Close, and when memory is short.
 class DeviceLane {
  public:
-  // `host` is the same lane's backend for host memory. It and options.across must outlive this
-  // object.
+  // `host` is the same lane's backend for host memory. It and the backends of `options` must
+  // outlive this object.
   DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
              DeviceLaneOptions options);
   ~DeviceLane();  // calls Close
@@ -81,6 +83,10 @@ class DeviceLane {
   // Makes the stream wait for `ready`, which may be null.
   Status StartAfter(const EventPool::Lease& ready);
   CollectiveBackend& BackendFor(const OpParams& params);  // also used for Adasum
+  // Returns the pipeline that overlaps the call with others, or null if the call needs BackendFor,
+  // which requires an empty pipeline. Ignores the call's streams. Equal on all ranks. The pipeline
+  // takes the launch lock itself.
+  DevicePipeline* PipelineFor(const CollectiveCall& call);
   // Returns true if the rounding of an element depends on its position in the batch. Equal on all
   // ranks.
   bool RoundsByPosition(const OpParams& params);
@@ -150,7 +156,9 @@ class DeviceLane {
   struct Opening;  // the state while Open runs
 
   GpuCapabilities Prepare(Opening& opening);
-  Result<LaunchGuard> LockLaunches(Opened& opened, bool is_reserved);
+  Result<LaunchGuard> LockLaunches(Opened& opened, bool is_reserved, const LaunchGroup& group,
+                                   CollectiveBackend& ranks);
+  ColumnPipeline::Host HostOfColumns(Opened& opened);
   Status CreateNccl(Opening& opening);
   void MakeBackends(Opening& opening);
   std::unique_ptr<StagedBackend> MakeStagedBackend(Opened& opened, CollectiveBackend& inner,

@@ -100,6 +100,7 @@ Status Executor::Execute(std::span<ReadyOp> agreed) {
 }
 
 void Executor::CloseDevice() {
+  device_pipeline_ = nullptr;
   if (device_ == nullptr || device_->Close()) return;
   // The device may also still write to outputs that were never returned.
   LeakUntilExit(std::make_shared<std::vector<InFlight>>(std::exchange(in_flight_, {})));
@@ -127,20 +128,69 @@ void Executor::Begin(std::span<ReadyOp> agreed) {
 }
 
 Status Executor::ExecuteBatch(const Batch& batch) {
-  const Response& first = *agreed_[batch.members.front().response];
-  Status status = MayOverlap(batch) ? Status::Ok() : CompleteStarted();
-  if (!status.ok()) return status;
   mark_ = {};
+  if (IsOnDevice(batch.params)) return ExecuteOnDevice(batch);
+  if (device_pipeline_ != nullptr || !MayOverlap(batch)) {
+    if (Status status = CompleteStarted(); !status.ok()) return status;
+  }
+  device_pipeline_ = nullptr;
+  return RunBatch(batch);
+}
+
+Status Executor::ExecuteOnDevice(const Batch& batch) {
+  // Opening the lane uses the backend for host memory.
+  Status status = device_pipeline_ != nullptr ? Status::Ok() : CompleteStarted();
+  if (status.ok()) status = OpenDevice(batch);
+  if (!status.ok() || !device_->unusable_reason().ok()) return status;
+  const LaunchNeeds needs = NeedsOf(batch);
+  // Timing determines which responses share a batch, and so would change the rounding.
+  std::vector<Batch> responses;
+  if (needs.fixed_rounding && device_->RoundsByPosition(batch.params)) {
+    responses = SplitByResponse(batch, agreed_, options_.size);
+  }
+  const auto parts = responses.empty() ? std::span(&batch, 1) : std::span<const Batch>(responses);
+  if (DevicePipeline* const pipeline = DevicePipelineFor(parts); pipeline != device_pipeline_) {
+    if (status = CompleteStarted(); !status.ok()) return status;
+    device_pipeline_ = pipeline;
+  }
   Result<DeviceLane::LaunchGuard> launch_guard;
-  if (IsOnDevice(batch.params)) {
-    status = OpenDevice(batch);
-    if (!status.ok() || !device_->unusable_reason().ok()) return status;
-    const LaunchNeeds needs = NeedsOf(batch);
+  if (device_pipeline_ == nullptr) {
+    for (const EventPool::Lease& ready : ReadyEventsOf(batch)) {
+      if (status = device_->StartAfter(ready); !status.ok()) return status;
+    }
     launch_guard = device_->LockLaunchesFor(batch.params, /*is_reserved=*/!needs.order);
     if (!launch_guard) return launch_guard.error();
-    if (needs.fixed_rounding && device_->RoundsByPosition(batch.params))
-      return RunEachResponse(batch);
   }
+  for (const Batch& part : parts) {
+    if (status = RunBatch(part); !status.ok()) return status;
+  }
+  return Status::Ok();
+}
+
+// Returns null unless a pipeline takes all parts of a batch.
+DevicePipeline* Executor::DevicePipelineFor(std::span<const Batch> parts) const {
+  DevicePipeline* pipeline = nullptr;
+  for (const Batch& part : parts) {
+    if (!MayOverlap(part)) return nullptr;
+    pipeline = device_->PipelineFor(
+        {.params = part.params, .size = options_.size, .bytes_per_rank = part.bytes_per_rank});
+    if (pipeline == nullptr) break;
+  }
+  return pipeline;
+}
+
+std::vector<EventPool::Lease> Executor::ReadyEventsOf(const Batch& batch) const {
+  std::vector<EventPool::Lease> events;
+  for (const Batch::Member& member : batch.members) {
+    const TensorEntry* const entry = in_flight_[member.response].entry;
+    if (entry == nullptr || entry->ready == nullptr) continue;
+    if (events.empty() || events.back() != entry->ready) events.push_back(entry->ready);
+  }
+  return events;
+}
+
+Status Executor::RunBatch(const Batch& batch) {
+  Status status;
   switch (batch.params.kind) {
     case OpKind::kAllreduce:
     case OpKind::kAllgather:
@@ -149,7 +199,7 @@ Status Executor::ExecuteBatch(const Batch& batch) {
       status = RunFused(batch);
       break;
     case OpKind::kAlltoall:
-      status = Alltoall(batch, first);
+      status = Alltoall(batch, *agreed_[batch.members.front().response]);
       break;
     case OpKind::kBarrier:
     case OpKind::kJoin:
@@ -164,15 +214,6 @@ LaunchNeeds Executor::NeedsOf(const Batch& batch) const {
   LaunchNeeds needs{.order = !agreed_[batch.members.front().response]->absent.empty()};
   for (const Batch::Member& member : batch.members) needs.Add(agreed_[member.response]->needs);
   return needs;
-}
-
-// Timing determines which responses share a batch, and so would change the rounding.
-Status Executor::RunEachResponse(const Batch& batch) {
-  for (const Batch& part : SplitByResponse(batch, agreed_, options_.size)) {
-    if (Status status = RunFused(part); !status.ok()) return status;
-    BatchDone(part);
-  }
-  return Status::Ok();
 }
 
 Status Executor::RunFused(const Batch& batch) {
@@ -230,16 +271,9 @@ bool Executor::ShouldPlanInPlace(const CollectiveCall& call) const {
 Status Executor::OpenDevice(const Batch& batch) {
   Check(device_ != nullptr, "GPU operations run on the lane that has a device");
   if (Status status = device_->Open(); !status.ok()) return status;
-  EventPool::Lease awaited;
+  if (device_->unusable_reason().ok()) return Status::Ok();
   for (const Batch::Member& member : batch.members) {
-    TensorEntry*& entry = in_flight_[member.response].entry;
-    if (entry == nullptr) continue;
-    if (!device_->unusable_reason().ok()) {
-      Reject(std::exchange(entry, nullptr), device_->unusable_reason());
-    } else if (awaited != entry->ready) {
-      awaited = entry->ready;
-      if (Status status = device_->StartAfter(awaited); !status.ok()) return status;
-    }
+    Reject(std::exchange(in_flight_[member.response].entry, nullptr), device_->unusable_reason());
   }
   return Status::Ok();
 }
@@ -372,13 +406,12 @@ OpLabel Executor::LabelOf(const Response& first) const {
   return {options_.process_set, first.params.kind, first.name, options_.bulk};
 }
 
-// An alltoall, Adasum and the GPU backends make blocking calls of their own. A rank that has joined
+// An alltoall and Adasum make blocking calls of their own. A rank that has joined
 // uses the same scratch memory for all batches.
 bool Executor::MayOverlap(const Batch& batch) const {
   const OpParams& params = batch.params;
   return options_.bulk && backend_->pipeline() != nullptr && params.kind != OpKind::kAlltoall &&
-         !params.is_adasum() && !IsOnDevice(params) &&
-         agreed_[batch.members.front().response]->absent.empty();
+         !params.is_adasum() && agreed_[batch.members.front().response]->absent.empty();
 }
 
 bool Executor::HasRoomFor(const Footprint& footprint) const {
@@ -409,17 +442,24 @@ Status Executor::CompleteStarted() {
 }
 
 Status Executor::CompleteOldest(const std::function<bool()>& should_return) {
-  const Result<bool> is_finished = backend_->pipeline()->AwaitOldest(should_return);
+  const Result<bool> is_finished =
+      device_pipeline_ != nullptr
+          ? device_pipeline_->AwaitOldest(should_return)
+          : backend_->pipeline()->AwaitOldest(should_return, Duration::max());
   if (!is_finished) return is_finished.error();
   if (!*is_finished) return Status::Ok();
+  const Result<DeviceLane::Marked> mark =
+      device_pipeline_ != nullptr ? device_->Mark() : DeviceLane::Marked();
+  if (!mark) return mark.error();
   Started oldest = std::move(started_.front());
   started_.pop_front();
   observer_.OnBatchEnd(LabelOf(*oldest.first), Status::Ok());
-  Complete(oldest.launched);
+  Finish(oldest.launched, *mark);
   return Status::Ok();
 }
 
 void Executor::CancelStarted(const Status& cause) {
+  if (device_pipeline_ != nullptr) std::exchange(device_pipeline_, nullptr)->Cancel();
   if (CallPipeline* const pipeline = backend_->pipeline()) pipeline->Cancel();
   for (const Started& each : started_) observer_.OnBatchEnd(LabelOf(*each.first), cause);
   started_.clear();
@@ -432,10 +472,12 @@ Status Executor::Run(CollectiveCall& call, const Batch& batch) {
   std::uint64_t bytes = 0;
   for (const ByteStream& input : call.inputs) bytes += input.size();
   moved_bytes_ += bytes;
-  if (MayOverlap(batch)) {
+  if (IsOnDevice(batch.params) ? device_pipeline_ != nullptr : MayOverlap(batch)) {
     Footprint footprint = FootprintOfCall(call);
     if (Status status = MakeRoomFor(footprint); !status.ok()) return status;
-    if (backend_->TryStart(call)) {
+    const Result<bool> has_started = TryStart(call, batch);
+    if (!has_started) return has_started.error();
+    if (*has_started) {
       started_.push_back({.first = first, .bytes = bytes, .footprint = std::move(footprint)});
       observer_.OnBatchBegin(label, batch.members.size(), bytes);
       return Status::Ok();
@@ -449,6 +491,15 @@ Status Executor::Run(CollectiveCall& call, const Batch& batch) {
   }
   observer_.OnBatchEnd(label, status);
   return status;
+}
+
+Result<bool> Executor::TryStart(CollectiveCall& call, const Batch& batch) {
+  if (device_pipeline_ == nullptr) return backend_->TryStart(call);
+  call.stream = device_->stream();
+  Status status = device_pipeline_->Start(
+      std::move(call), {.ready = ReadyEventsOf(batch), .is_reserved = !NeedsOf(batch).order});
+  if (!status.ok()) return Fail(std::move(status));
+  return true;
 }
 
 Status Executor::Dispatch(CollectiveCall& call) {
@@ -469,18 +520,23 @@ void Executor::BatchDone(const Batch& batch) {
   for (const Batch::Member& member : batch.members) {
     InFlight& in_flight = in_flight_[member.response];
     if (in_flight.entry == nullptr || --in_flight.open_tensors != 0) continue;
-    in_flight.entry->handle->set_reservation(nullptr);
     done_.operations.push_back(std::exchange(in_flight, {}));
   }
-  done_.mark = mark_.event;
   const bool is_join = batch.params.kind == OpKind::kJoin;
   done_.last_joined = is_join ? options_.global_ranks.Of(batch.params.root_rank) : -1;
-  if (mark_.needs_confirmation) return unfinished_.push_back(std::exchange(done_, {}));
   if (has_started_batches()) {
     started_.back().launched = std::exchange(done_, {});
   } else {
-    Complete(done_);
+    Finish(done_, mark_);
   }
+}
+
+// `mark` follows the operations on the GPU, and is empty for host memory.
+void Executor::Finish(Launched& launched, const DeviceLane::Marked& mark) {
+  for (const InFlight& each : launched.operations) each.entry->handle->set_reservation(nullptr);
+  launched.mark = mark.event;
+  if (mark.needs_confirmation) return unfinished_.push_back(std::exchange(launched, {}));
+  Complete(launched);
 }
 
 Status Executor::CompleteFinished(TimePoint deadline) {

@@ -45,8 +45,9 @@ struct ExecutorOptions {
 // completes once it is enqueued on the stream or, if the DeviceLane requires that, in
 // CompleteFinished.
 //
-// On the bulk lane, Execute only *starts* the batches that the backend can overlap, and
-// CompleteOldest completes them in the same order. Any other batch waits for the started ones.
+// On the bulk lane, Execute only *starts* the batches that the backend or the DeviceLane can
+// overlap, and CompleteOldest completes them in the same order. Any other batch waits for the
+// started ones, and so does a batch of another pipeline.
 class Executor {
  public:
   // A batch waits while this many batches have started, or several with this many input bytes. The
@@ -104,7 +105,7 @@ class Executor {
     int last_joined = -1;
   };
 
-  // A batch in the backend's pipeline.
+  // A batch in a pipeline.
   struct Started {
     SharedResponse first;
     std::uint64_t bytes = 0;
@@ -114,12 +115,16 @@ class Executor {
 
   void Begin(std::span<ReadyOp> agreed);
   Status ExecuteBatch(const Batch& batch);
-  Status RunEachResponse(const Batch& batch);
+  Status ExecuteOnDevice(const Batch& batch);
+  Status RunBatch(const Batch& batch);
   Status RunFused(const Batch& batch);
   Status Alltoall(const Batch& batch, const Response& response);
   Status OpenDevice(const Batch& batch);
+  DevicePipeline* DevicePipelineFor(std::span<const Batch> parts) const;
+  std::vector<EventPool::Lease> ReadyEventsOf(const Batch& batch) const;
   Status Dispatch(CollectiveCall& call);
   Status Run(CollectiveCall& call, const Batch& batch);
+  Result<bool> TryStart(CollectiveCall& call, const Batch& batch);
   bool MayOverlap(const Batch& batch) const;
   bool HasRoomFor(const Footprint& footprint) const;
   Status MakeRoomFor(const Footprint& footprint);
@@ -133,6 +138,7 @@ class Executor {
                                                    std::vector<std::int64_t> rows,
                                                    MemberBuffers& buffers);
   void BatchDone(const Batch& batch);
+  void Finish(Launched& launched, const DeviceLane::Marked& mark);
   void Complete(Launched& launched);
   LaunchNeeds NeedsOf(const Batch& batch) const;
   bool ShouldPlanInPlace(const CollectiveCall& call) const;
@@ -153,6 +159,8 @@ class Executor {
   std::vector<std::uint64_t> sent_bytes_;  // used only by FitsOutputParts
   std::deque<Launched> unfinished_;        // batches that wait for confirmation, oldest first
   std::deque<Started> started_;            // oldest first
+  DevicePipeline* device_pipeline_ =
+      nullptr;  // of the current and started batches, if they have one
   // Used only by BatchDone and Complete; members so that their capacity is reused.
   Launched done_;
   std::vector<TensorEntry*> entries_;

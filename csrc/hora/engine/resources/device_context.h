@@ -26,7 +26,7 @@ class DeviceContext {
   using Allocate = std::function<Result<std::shared_ptr<std::byte>>(int device, std::size_t bytes,
                                                                     DeviceStream stream)>;
 
-  // `pinned_bytes` is the amount of pinned host memory to keep for staging.
+  // `pinned_bytes` limits the pinned host memory for staging.
   DeviceContext(int rank, int local_rank, std::size_t pinned_bytes, Open open);
 
   // Selects this rank's GPU. Fails with kInvalidArgument if another GPU is selected or the index is

@@ -189,6 +189,7 @@ std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
     lanes_[static_cast<std::size_t>(lane)].across.push_back(across.back().get());
   }
   if (!has_stages()) return std::move(across[0]);
+  lanes_[static_cast<std::size_t>(lane)].inside = intra_host.get();
   using enum HierarchicalBackend::Scope;
   return std::make_unique<HierarchicalBackend>(
       layout(), options_.rank, std::move(intra_host), std::move(across),

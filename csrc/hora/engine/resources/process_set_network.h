@@ -75,6 +75,10 @@ class ProcessSetNetwork {
   const std::vector<CollectiveBackend*>& across(Lane lane) const {
     return lanes_[static_cast<std::size_t>(lane)].across;
   }
+  // Returns `intra_host` of MakeBackend if the lane's backend has stages, and otherwise null.
+  CollectiveBackend* inside(Lane lane) const {
+    return lanes_[static_cast<std::size_t>(lane)].inside;
+  }
 
   const std::shared_ptr<Store>& store() const { return store_; }
   // Returns a name for store keys that no other set or generation of the job has.
@@ -89,6 +93,7 @@ class ProcessSetNetwork {
   struct LaneState {
     std::map<int, std::shared_ptr<PluginBackend>> libraries;  // by column
     std::vector<CollectiveBackend*> across;
+    CollectiveBackend* inside = nullptr;
   };
 
   ProcessSetNetwork(const JobGroup& job, const NetworkConfig& config, const Plugin* plugin,
