@@ -38,6 +38,7 @@ from benchmarks.goals import (
     report,
     results,
     scaling_goals,
+    staging_goals,
     step_cost_goals,
 )
 from benchmarks.goals.measure import Bench, GoalFunction
@@ -58,6 +59,7 @@ SUITES = {
         scaling_goals,
         step_cost_goals,
         packing_goals,
+        staging_goals,
         many_core_goals,
         network_goals,
         cluster_goals,

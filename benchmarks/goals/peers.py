@@ -85,14 +85,19 @@ def _install_from_conda_forge(name: str, folder: str, *packages: str) -> Path:
     return prefix
 
 
+def compile_library(name: str, library: Path) -> Path:
+    """Compiles the C file ``name`` of benchmarks/cluster, if necessary, and returns ``library``."""
+    source = ROOT / "benchmarks" / "cluster" / f"{name}.c"
+    library.parent.mkdir(parents=True, exist_ok=True)
+    if not library.exists() or library.stat().st_mtime < source.stat().st_mtime:
+        options = "-O2", "-shared", "-fPIC", f"-I{ROOT}/csrc"
+        _run_installer(source.name, "cc", *options, "-o", library, source)
+    return library
+
+
 def preload(*names: str) -> str:
     """Compiles files of benchmarks/cluster, if necessary, and returns the variable to load them."""
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    libraries = [FOLDER / f"{name}.so" for name in names]
-    for library in libraries:
-        source = ROOT / "benchmarks" / "cluster" / f"{library.stem}.c"
-        if not library.exists() or library.stat().st_mtime < source.stat().st_mtime:
-            _run_installer(source.name, "cc", "-O2", "-shared", "-fPIC", "-o", library, source)
+    libraries = [compile_library(name, FOLDER / f"{name}.so") for name in names]
     return f"LD_PRELOAD={':'.join(map(str, libraries))}"
 
 
