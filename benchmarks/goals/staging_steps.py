@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from hora import _core
+from hora.torch.operations.profiling import profiled
 from torch import nn
 
 from benchmarks.cluster.network import sent_bytes
@@ -63,6 +64,8 @@ def init() -> None:
     """Initializes hora, and Gloo for the comparison."""
     dist.init_process_group("gloo")
     worker.init("hora")
+    # PyTorch knows neither the stream nor the version counter of a _GpuTensor.
+    _core.set_torch_callbacks(worker.hvd.Handle, torch.empty_like, lambda _: None, bool, profiled)
     _core.set_cuda_callbacks(lambda _: 0, lambda *_: None, lambda _: None)
 
 

@@ -22,7 +22,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(DEADLINE_S + 30)]
 @pytest.mark.parametrize("size", [2, pytest.param(4, marks=pytest.mark.full)])
 def test_resets_keep_the_sums_and_a_killed_rank_fails_all_calls(tmp_path, size):
     """With four ranks, NCCL reduces within each host."""
-    paths = os.pathsep.join([os.environ["PYTHONPATH"], str(HERE.parent / "python")])
+    paths = os.pathsep.join(
+        [os.environ["PYTHONPATH"], str(HERE.parent / "python"), str(HERE.parents[1])]
+    )
     environment = os.environ | {"PYTHONPATH": paths, "HORA_DATA_PLANE": "tls"}
     with ExitStack() as stack:
         ranks = []
