@@ -135,7 +135,7 @@ def _find_calls(current: _Pass, arguments: EngineCall) -> None:
     nodes = check_entrances(current.roots, current.spans)
     owners = owners_of(nodes)
     # A checkpoint may hide the calls until it recomputes them.
-    first = [(each.number, each.passes) for each in owners]
+    first: list[tuple[int, Iterator[int]]] = [(each.number, each.passes) for each in owners]
     first = first or (_latest_call if any(map(is_checkpoint, nodes)) else [])
     if first and current.outer is None and current.is_shared:
         number, passes = max(first, key=itemgetter(0))
