@@ -41,6 +41,7 @@ INSTALLERS = {
     "elastic_ddp": patch_elastic_ddp,
     "elastic_init": lambda x: x.patch_init_process_group(False),
     "gloo_constructor": lambda x: x.patch_gloo_constructor(c10d, unused),
+    "gpu_indices": lambda x: x.patch_gpu_indices(),
     "loader_iterator": lambda x: (
         x.patch_loader_iterator(unused),
         x.observe_batches(unused, unused),
