@@ -38,6 +38,8 @@ gpu_step(np2 np2-auto-parallel ${horarun} -np 2 --gpu-backend auto ${pytest} ${p
 set(as_host env NCCL_NET=Socket NCCL_SOCKET_IFNAME==lo NCCL_NVLS_ENABLE=0 NCCL_MNNVL_ENABLE=0
             sh -c [[NCCL_HOSTID=rank-$RANK exec "$@"]] sh)
 gpu_step(np2 np2-nccl ${horarun} -np 2 --gpu-backend nccl ${as_host} ${pytest} tests/gpu)
+gpu_step(np2 np2-staged-tcp env HORA_BACKEND=flat-tcp HORA_FUSION_THRESHOLD_BYTES=0
+         ${horarun} -np 2 --gpu-backend staged ${pytest} tests/gpu/test_staging.py)
 gpu_step(np2 self-test "${python}" -m hora.cli test --gpu --seconds 5)
 gpu_step(np4 np4-auto ${horarun} -np 4 --gpu-backend auto ${pytest} -m depends_on_size tests/gpu)
 gpu_step(np4 np4-staged ${horarun} -np 4 --gpu-backend staged ${pytest} tests/gpu)
