@@ -273,6 +273,23 @@ assert "one GPU" not in str(raised.value)
 # --- hora test ---
 
 
+@pytest.mark.extended
+def test_survivor_of_the_self_test_catches_the_loss_of_a_rank_on_its_gpu():
+    task = json.dumps({"part": "death", "gpu": True, "shares_gpu": True})
+    worker = [sys.executable, "-m", "hora.cli.self_test.worker", task]
+    result = subprocess.run(
+        ["horarun", "-np", "2", "--no-prefix", *worker],
+        env=os.environ | {"CUDA_SIMULATOR_DEVICES": "1"},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+    (message,) = map(json.loads, result.stdout.splitlines())
+    assert message["kind"] == "survivor" and message["failed_ranks"] == [1], result.stderr
+    assert "share a GPU" not in result.stderr
+
+
 def test_self_test_runs_two_ranks_on_nccl_and_kills_one_if_there_is_one_gpu():
     result = subprocess.run(
         ["hora", "test", "--gpu", "--seconds", "1", "--json"],

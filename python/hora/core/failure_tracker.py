@@ -23,6 +23,7 @@ from hora.membership.root_cause import unwrap_error
 
 _MAX_FAILURES = 16  # each one keeps its frames alive
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_SELF_TEST = os.path.join(_PACKAGE, "cli", "self_test", "worker.py")  # the script of `hora test`
 _STANDARD_LIBRARY = os.path.dirname(enum.__file__) + os.sep
 
 
@@ -146,7 +147,7 @@ def _is_script(frame: FrameType) -> bool:
     """Returns whether the frame belongs neither to the standard library nor to hora."""
     file = str(frame.f_globals.get("__file__") or frame.f_code.co_filename)
     if file.startswith((_PACKAGE, "<frozen ")):
-        return False
+        return file == _SELF_TEST
     top_level = file.removeprefix(_STANDARD_LIBRARY).partition(os.sep)[0].removesuffix(".py")
     return not (file.startswith(_STANDARD_LIBRARY) and top_level in sys.stdlib_module_names)
 
