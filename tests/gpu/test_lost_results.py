@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from hora import _core
+from hora import _core, runtime
 from hora.errors import PeerFailedError
 from support.jobs.waiting import wait_until
 
@@ -216,6 +216,23 @@ def test_script_that_catches_the_failure_gets_no_second_error(hvd, run_on_rank_0
         go_on()
 
     run_on_rank_0(script)
+
+
+def test_retry_loop_recovers_in_a_job_that_is_not_elastic(hvd, run_on_rank_0, monkeypatch):
+    # The reset must not raise the error again. It would be retried after this one, but not a stall.
+    monkeypatch.setattr(runtime, "retry_on_peer_failure", lambda join: join())
+    attempts = []
+
+    @hvd.elastic.run
+    def train(state):
+        attempts.append(state.step)
+        if len(attempts) == 1:
+            state.step += 1
+            run_on_rank_0(step_with_read)
+        return hvd.allreduce(torch.ones(1, device=hvd.set_device()), op=hvd.Sum).item()
+
+    assert train(hvd.elastic.ObjectState(step=0)) == 2
+    assert attempts == [0, 0]
 
 
 def test_caught_error_keeps_no_tensor_alive(run_on_rank_0):

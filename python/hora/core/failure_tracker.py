@@ -23,7 +23,8 @@ from hora.membership.root_cause import unwrap_error
 
 _MAX_FAILURES = 16  # each one keeps its frames alive
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
-_SELF_TEST = os.path.join(_PACKAGE, "cli", "self_test", "worker.py")  # the script of `hora test`
+# These files handle a failure in place of the user's script.
+_HANDLERS = (_PACKAGE + "cli/self_test/worker.py", _PACKAGE + "elastic/retry_loop.py")
 _STANDARD_LIBRARY = os.path.dirname(enum.__file__) + os.sep
 
 
@@ -147,7 +148,7 @@ def _is_script(frame: FrameType) -> bool:
     """Returns whether the frame belongs neither to the standard library nor to hora."""
     file = str(frame.f_globals.get("__file__") or frame.f_code.co_filename)
     if file.startswith((_PACKAGE, "<frozen ")):
-        return file == _SELF_TEST
+        return file in _HANDLERS
     top_level = file.removeprefix(_STANDARD_LIBRARY).partition(os.sep)[0].removesuffix(".py")
     return not (file.startswith(_STANDARD_LIBRARY) and top_level in sys.stdlib_module_names)
 
