@@ -435,6 +435,31 @@ def test_trial_for_a_coincidence_leaves_no_trace(hvd, is_converted):
     torch.testing.assert_close(found, train(in_dims=0), rtol=0, atol=0)
 
 
+PARAMETER_UPDATES = {
+    "method": lambda weight: weight.mul_(0.5),
+    "operator": lambda weight: weight.data.__imul__(0.5),
+    "item": lambda weight: weight.__setitem__(0, weight[0] / 2),
+    "foreach": lambda weight: torch._foreach_mul_([weight], 0.5),
+    "assignment": lambda weight: setattr(weight, "data", weight.data / 2),
+}
+
+
+@pytest.mark.parametrize("update", PARAMETER_UPDATES)
+def test_trial_changes_no_parameter(hvd, update):
+    def train(**options):
+        def function(x):
+            with torch.no_grad():
+                PARAMETER_UPDATES[update](model[1].weight)
+            return model(x)[0]
+
+        hvd.set_seed(0)
+        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.GRU(4, 4, batch_first=True))
+        hvd.data_parallel(function, **options)(torch.randn(3 * hvd.size(), 3, 4)).sum().backward()
+        return [(each, each.grad) for each in model.parameters()]
+
+    torch.testing.assert_close(train(), train(in_dims=0), rtol=0, atol=0)
+
+
 def test_divided_time_raises_behind_collectives_and_a_nested_call(hvd):
     norm, lstm = hvd.SyncBatchNorm(6), nn.LSTM(4, 4)
     inner = hvd.data_parallel(torch.sin)

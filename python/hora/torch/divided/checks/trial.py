@@ -12,6 +12,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from hora.torch.divided.checks.module_attributes import attributes_of, using_copies
+from hora.torch.divided.checks.parameter_writes import preserving_parameters
 from hora.torch.divided.scope import Span, this_thread
 from hora.torch.generator_search import find_dataset_generators, find_generators
 from hora.torch.generators import (
@@ -32,8 +33,8 @@ def run_trial(
 ) -> bool:
     """Returns whether ``run`` has reached its end. It records no graph and shows no warning.
 
-    It restores the attributes and buffers of ``modules``, the global generators, and those that
-    the modules or ``values`` hold, or that their code names.
+    It preserves the attributes, parameters and buffers of ``modules``, the global generators, and
+    those that the modules or ``values`` hold, or that their code names.
     """
     found = find_dataset_generators(values) + [x for y in modules for x in find_generators(y)]
     held = {str(id(each)): x for each in found if (x := generator_of(each)) is not None}
@@ -48,6 +49,7 @@ def run_trial(
         running_eagerly(),
         warnings.catch_warnings(),
         torch.no_grad(),
+        preserving_parameters(modules),
         suppress(Exception, EndOfTrial),
     ):
         warnings.simplefilter("ignore")
