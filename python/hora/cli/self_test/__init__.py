@@ -175,7 +175,7 @@ def _run(
     flags: list[str], limit_s: float, size: int, as_json: bool, devices: Mapping[str, bool]
 ) -> Report:
     """Runs both jobs. ``devices`` has the entries of a task that select the ranks' devices."""
-    report = Report(devices["gpu"], None if as_json else _print_verdict)
+    report = Report(devices["gpu"], None if as_json else _print_verdict, devices["shares_gpu"])
     with _progress(limit_s) as show:
 
         def on_message(message: dict[str, Any]) -> None:

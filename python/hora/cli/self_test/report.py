@@ -28,6 +28,7 @@ _GPU_DETECTION_LIMIT_S = 5.0  # Interrupting a blocked NCCL call takes a second.
 # Secondary failures, caused by an error on another rank.
 _SECONDARY_ERRORS = ("PeerFailedError", "ShutDownError")
 _MAX_ERRORS_SHOWN = 3
+_SHARED_GPU = "the ranks take turns on one GPU, so these times do not apply to separate GPUs: "
 _FIGURES = {"allreduce_4B_us", "allreduce_64MiB_ms", "allreduce_64MiB_busbw_GBps"}
 
 
@@ -56,8 +57,14 @@ class Report:
     An invalid message raises LookupError, TypeError or ValueError. ``show`` gets each verdict.
     """
 
-    def __init__(self, on_gpu: bool = False, show: Callable[[Verdict], None] | None = None) -> None:
+    def __init__(
+        self,
+        on_gpu: bool = False,
+        show: Callable[[Verdict], None] | None = None,
+        shares_gpu: bool = False,
+    ) -> None:
         self.on_gpu = on_gpu
+        self._shares_gpu = shares_gpu
         self._show = show
         self.verdicts: list[Verdict] = []
         self.figures: dict[str, float] = {}
@@ -182,9 +189,8 @@ class Report:
         if self.figures.keys() >= _FIGURES:  # Those of PyTorch's NCCL backend arrive earlier.
             has_reference = "torch_nccl_allreduce_64MiB_busbw_GBps" in self.figures
             reference = f"; {TORCH_NCCL}: {self._speed('torch_nccl_')}" if has_reference else ""
-            self.add(
-                SPEED, PASSED, self._speed() + reference + self._step_times() + self._transports()
-            )
+            times = self._speed() + reference + self._step_times() + self._transports()
+            self.add(SPEED, PASSED, _SHARED_GPU + times if self._shares_gpu else times)
 
     def _step_times(self) -> str:
         if "ddp_step_ms" not in self.figures:

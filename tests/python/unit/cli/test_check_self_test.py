@@ -132,6 +132,20 @@ def test_gpu_report_compares_with_torch_nccl_where_possible(has_torch_nccl):
     assert (TORCH_NCCL in report.verdicts[-2].detail) is has_torch_nccl
 
 
+@pytest.mark.parametrize("shares_gpu", [False, True])
+def test_gpu_report_says_that_its_times_are_those_of_a_shared_gpu(shares_gpu, monkeypatch, capsys):
+    def run_job(_flags, _task, _limit_s, on_message, **_):
+        for message in figures():
+            on_message(message)
+        return "", []
+
+    monkeypatch.setattr(self_test, "_check_installation", lambda report: None)
+    monkeypatch.setattr(self_test, "_run_job", run_job)
+    self_test._run([], 1.0, 2, False, {"gpu": True, "shares_gpu": shares_gpu})
+    (line,) = (each for each in capsys.readouterr().out.splitlines() if "bus bandwidth" in each)
+    assert ("take turns on one GPU" in line) is shares_gpu
+
+
 def test_gpu_report_shows_both_transports_between_hosts():
     report = Report(on_gpu=True)
     for name, value in (("nccl_step_ms", 80), ("staged_step_ms", 40)):
