@@ -3,7 +3,7 @@
 # build into build/torch/newest. Prints one line per part; the full output is in build/cuda/logs.
 #
 # Usage: tools/test_cuda.sh [--ci | --rest | HOROVOD_CHECKOUT]
-#   --ci               omits the full tier and the repeats of tests/gpu
+#   --ci               omits the full tier, the repeats of tests/gpu, and the parallel tests
 #   --rest             runs only what --ci omits
 #   HOROVOD_CHECKOUT   adds Horovod's PyTorch suite
 set -euo pipefail
@@ -52,6 +52,8 @@ part np4 horarun -np 4 python "${size_dependent[@]}"
 backend_dependent=("${pytest[@]}" -m depends_on_backend tests/gpu)
 HORA_GPU_BACKEND=staged CUDA_SIMULATOR_DEVICES=1 \
   part np2-shared-gpu horarun -np 2 python "${backend_dependent[@]}"
+part np2-parallel horarun -np 2 python "${pytest[@]}" --device=cuda --tier basic \
+  -k "not inductor" tests/python/parallel
 cluster=(python -m benchmarks.cluster --optional) # needs root
 HORA_DATA_PLANE=tls part two-hosts-tls "${cluster[@]}" 2x2 "${backend_dependent[@]}"
 # NCCL between hosts differs from np2 only in the selection of the backend and in its rendezvous.
