@@ -18,7 +18,7 @@ from benchmarks.goals.network_goals import Setup, emulated
 from benchmarks.goals.recorded_gradients import AUTOCAST, FLOAT32
 from benchmarks.goals.scaling_steps import Sample
 
-TURNS = 3
+TURNS = 7
 LINKS = {"1 Gbit/s": 1000, "unlimited link": 0}  # in Mbit/s
 MIN_LINK_SHARE = 0.9
 MAX_SHARE_OF_BYTES = 0.41  # of DDP's, under autocast

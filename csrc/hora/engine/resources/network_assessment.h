@@ -10,8 +10,8 @@
 
 namespace hora {
 
-// The fastest link, per rank, that staging fills. On a faster one, staging is limited by its copies
-// and its cipher, and NCCL could be faster although it sends more bytes.
+// The fastest link, per rank, on which staging is known to beat NCCL. On a faster one, staging is
+// limited by its copies and its cipher, and NCCL could be faster although it sends more bytes.
 inline constexpr int kMaxStagingMbitPerRank = 10'000;
 // The cores that a rank keeps busy while it stages 10 Gbit/s. One of them launches the kernels, and
 // the load of the others is proportional to the speed.
