@@ -97,7 +97,9 @@ def test_different_masks_raise_with_a_hint(hvd, algorithm):
     optimizer = wrapped(hvd, model, pruned=model, algorithm=strategy)
     torch.manual_seed(hvd.rank())
     prune.random_unstructured(model[0], "weight", 0.5)
-    with pytest.raises(MismatchError, match=r"0\.weight.*rank 0: .*rank 1: .*in different ways"):
+    is_in_bucket = algorithm == "AllReduce" and model[0].bias.is_cuda
+    name = r"2\.weight and 3 more" if is_in_bucket else r"0\.weight"
+    with pytest.raises(MismatchError, match=f"{name}.*rank 0: .*rank 1: .*in different ways"):
         steps(hvd, model, optimizer)
     hvd.broadcast_parameters(model, 0)
     steps(hvd, model, optimizer)

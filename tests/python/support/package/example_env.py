@@ -121,7 +121,7 @@ class ExampleEnv:
         self.names |= {
             "images": images, "labels": labels, "graph": torch.cuda.CUDAGraph(),
             "side": side, "other": torch.cuda.Stream(), "gradient": gradient,
-            "use": used.append, "used": used,
+            "use": lambda result: used.append(result.cpu()), "used": used,
         }  # fmt: skip
 
     def loss_of(self, first: Any, targets: torch.Tensor | None = None) -> torch.Tensor:
