@@ -598,6 +598,7 @@ def test_elastic_job_neither_saves_nor_commits_a_step_whose_allreduce_was_aborte
 TRAINER = Path(__file__).with_name("aborted_trainer_program.py").read_text()
 
 
+@pytest.mark.allow_stderr(r"rank 0 \(pid \d+\) died: .* NCCL backend that need rank 0")
 def test_trainer_does_not_commit_a_step_whose_allreduce_was_aborted():
     horarun = ("horarun", "-np", "2", "--no-prefix", "--max-restarts", "1", "--commit-steps", "1")
     result = run(TRAINER, *horarun, TORCH_NCCL_ASYNC_ERROR_HANDLING="2")
