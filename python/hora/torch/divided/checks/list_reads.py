@@ -40,7 +40,7 @@ class WatchedList:
         return watched
 
     def __getitem__(self, index: Any) -> Any:
-        items: Any = super()
+        items: Any = super(WatchedList, self)  # noqa: UP008 - see Guard._length
         result, length = items.__getitem__(index), items.__len__()
         for each in range(length)[index] if isinstance(index, slice) else [operator.index(index)]:
             self.read = self.read | 1 << each % length

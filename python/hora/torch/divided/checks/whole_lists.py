@@ -100,7 +100,8 @@ class Guard:
         return self.__copy__()
 
     def _length(self) -> int:
-        items: Any = super()  # torch.compile cannot trace list.__len__(self)
+        # torch.compile traces neither list.__len__(self) nor, on Python 3.15, a bare super().
+        items: Any = super(Guard, self)  # noqa: UP008
         return items.__len__()  # type: ignore[no-any-return]
 
     def _plain(self) -> Any:
