@@ -32,9 +32,9 @@ class Handle(_core.Handle, Generic[T]):
     result is thus immediately usable on the stream that called ``wait``; another stream must
     synchronize with that stream or call ``wait`` itself. The tensors may be released at any time:
     their memory is not reused until the GPU has finished the operation. As for a kernel, call
-    ``record_stream`` on a tensor that was allocated on another stream than the submitting one. In
-    an elastic job, or with ``HORA_GPU_ASYNC_COMPLETION=0``, ``wait`` blocks until the GPU has
-    finished.
+    ``record_stream`` on a tensor that was allocated on another stream than the submitting one. For
+    an operation that is staged through host memory, in an elastic job, or with
+    ``HORA_GPU_ASYNC_COMPLETION=0``, ``wait`` blocks until the operation has finished.
     """
 
     __slots__ = ()
@@ -147,7 +147,7 @@ def poll(handle: Handle[Any]) -> bool:
 def synchronize(handle: Handle[T]) -> T:
     """Waits for an asynchronous operation, and returns its result or raises its error.
 
-    For CUDA tensors, the current stream waits for the operation; the host does not. See ``Handle``.
+    For CUDA tensors, the current stream waits for the operation. See ``Handle`` for the host.
     """
     return handle.wait() if isinstance(handle, Handle) else _require_handle(handle).wait()
 

@@ -95,7 +95,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     CUDA gradients are sent in buckets as they become ready, after the work of the streams that
     computed them. ``step`` and ``synchronize`` make the current stream wait for the
-    reductions; the host does not wait. Not thread-safe.
+    reductions; the host waits only if they are staged through host memory. Not thread-safe.
 
     Args:
         optimizer: The optimizer to wrap. Its state is kept.
