@@ -2,8 +2,8 @@
 
     cd tests/python && python -m release_0_11.batch_norm
 
-``test_release_0_11_batch_norm.py`` checks that later versions load the file. Do not regenerate it
-with a later version.
+``test_stored_batch_norm.py`` checks that later versions load the file. Do not regenerate it with a
+later version.
 """
 
 from __future__ import annotations
