@@ -304,7 +304,7 @@ soak: $(INSTALL) ## Run chaos with every fault type, such as failing system call
 
 ##@ Benchmarks
 
-bench: $(INSTALL) install-newest-torch ## Measure and publish every table on the newest PyTorch (2 to 3 hours); GOALS="N5 H3" selects some
+bench: $(INSTALL) install-newest-torch ## Measure and publish every table on the newest PyTorch (3 to 4 hours); GOALS="N5 H3" selects some
 	PATH=$(CURDIR)/build/torch/newest/bin:$$PATH \
 	  python -m benchmarks.goals --publish --reference-python="$(REFERENCE_PYTHON)" $(GOALS)
 

@@ -33,7 +33,7 @@ CODECS: dict[str, dict[str, Any]] = {
     "TopK": {"compression": hvd.TopK(share=0.01)},
     "PowerSGD": {"algorithm": hvd.PowerSGD(rank=2)},
 }
-STEP_VARIANTS = (*CODECS, "DDP", "DDP fp16")
+STEP_VARIANTS = (*CODECS, "DDP", "DDP fp16", "DDP PowerSGD")
 
 
 def bytes_sent_by(call: Call) -> int:

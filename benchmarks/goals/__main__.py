@@ -33,7 +33,6 @@ from benchmarks.goals import (
     network_goals,
     packing_goals,
     parallel_loader_goals,
-    peer_option_goals,
     recovery_goals,
     report,
     results,
@@ -69,18 +68,16 @@ SUITES = {
     "data_parallel": goals_of(balance_goals, data_parallel_goals),
     "loading": goals_of(parallel_loader_goals),
     "autocast": goals_of(autocast_goals),
-    "peer_options": goals_of(peer_option_goals),
     "algorithms": goals_of(algorithm_goals),
     "gpu": goals_of(gpu_goals),
     "gpu_steps": goals_of(gpu_step_goals),
 }
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
-# The rows that the manual shows, in the order of its tables. They take two to three hours.
+# The rows that the manual shows, in the order of its tables. They take three to four hours.
 PUBLISHED = [
     *SUITES["data_parallel"],
     *SUITES["loading"],
     *SUITES["autocast"],
-    *SUITES["peer_options"],
     *(
         "T16",
         "T14",

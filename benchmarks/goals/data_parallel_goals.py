@@ -30,7 +30,7 @@ MAX_ADDED_S = {"one host": 0.5e-3, "two hosts": 0.8e-3}
 MAX_CHECK_PERCENT = 1
 LOADING_CASES = {
     case.name: case
-    for case in (Case(224, 16, turns=4), Case(64, 32, turns=20), Case(0, 32, turns=4))
+    for case in (Case(224, 16, turns=12), Case(64, 32, turns=20), Case(0, 32, turns=12))
 }
 LOADING_PAIRS = list(
     itertools.product((DIVIDED, PARALLEL, PARALLEL_DIVIDED), (DDP_ON_GLOO, WRAPPED_LOADER))

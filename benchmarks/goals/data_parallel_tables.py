@@ -39,19 +39,6 @@ TABLES = {
     "slow-rank", "balanced", "loading", "loading-time", "call-share", "whole-batch-added",
     "autocast", "autocast-bytes",
 }  # fmt: skip
-# The subject of each goal's main table.
-_SUBJECTS = {
-    "encoder": "MiniLM on one host",
-    "decoder": "DistilGPT-2",
-    "translation": "T5-small",
-    "speech": "wav2vec2",
-    "encoder-hosts": "MiniLM on two hosts",
-    "eight-ranks": "8 ranks",
-    "slow-rank": "a slow rank",
-    "balanced": "equal lengths and ranks",
-    "whole-batch-added": "the time that a call adds",
-    "loading": "loading whole batches",
-}
 _LENGTH_VARIANTS = (
     DDP_ON_GLOO, ONE_PROCESS, ONE_PROCESS_SORTED, ONE_PROCESS_MASKED, GROUPED, REBALANCED, DIVIDED,
     MASKED, UNPADDED,
@@ -104,17 +91,17 @@ def _values(
 
 
 def _loading(rows: dict[str, Row], names: Sequence[str]) -> str:
-    """Returns the times of ``names``, and their differences from ``wrap_loader``."""
-    compared = (DIVIDED, PARALLEL)
+    """Returns the times of ``names``, and their differences from DDP."""
+    compared = (DIVIDED, PARALLEL, PARALLEL_DIVIDED)
     lines = (
         [
             case,
             *(_time_cell(row, name) for name in names),
-            *(difference_cell(row, name, WRAPPED_LOADER) for name in compared),
+            *(difference_cell(row, name, DDP_ON_GLOO) for name in compared),
         ]
         for case, row in rows.items()
     )
-    return table(["Step", *names, *(f"{x} against {WRAPPED_LOADER}" for x in compared)], lines)
+    return table(["Step", *names, *(f"{x} against DDP" for x in compared)], lines)
 
 
 def _plain(row: Row, name: str) -> str:
@@ -135,21 +122,6 @@ def _slow_rank(rows: dict[str, Row]) -> str:
         _times({case: row}, names, AUTO_SHARES, min(FIXED_SHARES, key=row.values.__getitem__))
         for case, row in rows.items()
     )
-
-
-def origins(tables: Tables) -> str:
-    """Returns the release, the machine and the software, with their subjects if they differ."""
-    found = sorted({row.origin for rows in tables.values() for row in rows.values()})
-    sentences = []
-    for origin in found:
-        subjects = [
-            subject
-            for name, subject in _SUBJECTS.items()
-            if any(row.origin == origin for row in tables.get(name, {}).values())
-        ]
-        listed = f": {', '.join(subjects)}" if subjects and len(found) > 1 else ""
-        sentences.append(f"Measured with {origin}{listed}.")
-    return "\n\n".join(sentences)
 
 
 def blocks(tables: Tables) -> dict[str, str]:

@@ -18,13 +18,22 @@ from benchmarks.goals.collectives import (
 )
 from benchmarks.goals.jobs import KEEP_FREED_MEMORY, JobSpec
 from benchmarks.goals.measure import Bench, Variant, goal
-from benchmarks.goals.results import KIB, MIB, ONE_PROCESS, REFERENCE, format_size
-from benchmarks.goals.training_steps import torch_step, wrapped_step
+from benchmarks.goals.results import (
+    KIB,
+    MIB,
+    ONE_PROCESS,
+    REFERENCE,
+    TUNED_GLOO,
+    TUNED_HOROVOD,
+    format_size,
+)
+from benchmarks.goals.training_steps import BUCKET_VIEWS, ZERO, torch_step, wrapped_step
 
 MAX_SLOWDOWN = 1.1
 TRAINING = JobSpec(KEEP_FREED_MEMORY)
 ALONE = replace(TRAINING, ranks=(1,))  # horarun gives a single rank a thread for each core
 HOROVOD = JobSpec(is_horovod=True)
+SHORT_CYCLE = replace(HOROVOD, variables=(("HOROVOD_CYCLE_TIME", "0.1"),))  # in milliseconds
 # wrap_optimizer takes part in every backward pass of its process, and would slow other variants.
 WRAPPED = replace(TRAINING, label="wrap_optimizer")
 SHARDED = replace(TRAINING, label="ShardedUpdate")
@@ -61,6 +70,7 @@ def sharded_update_step_time(bench: Bench) -> None:
             Variant("AllReduce", wrapped_step, (workload,), WRAPPED),
             Variant("no communication", training_steps.local_step, (workload,), TRAINING),
             Variant("Gloo", torch_step, (workload, "DDP", "gloo"), TRAINING),
+            Variant(TUNED_GLOO, torch_step, (workload, ZERO, "gloo"), TRAINING),
             Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE),
         ]
         times = bench.times(variants, seconds=20)
@@ -164,6 +174,7 @@ def one_host_collectives(bench: Bench, python: str) -> None:
             variants += [Variant("MPI", mpi_collective, (op, size), job) for job in mpi_jobs]
             if has_horovod:
                 variants += [Variant("Horovod", hvd_collective, (op, size), HOROVOD)]
+                variants += [Variant(TUNED_HOROVOD, hvd_collective, (op, size), SHORT_CYCLE)]
             if op == "allreduce" and has_deepspeed:
                 variants += [Variant("DeepSpeed", deepspeed_allreduce, (size,))]
             seconds = 3 if nbytes <= MIB else 6
@@ -181,9 +192,13 @@ def training_step_times(bench: Bench, python: str, limit: float) -> None:
         else:
             hora = Variant("hora", torch_step, (workload, wrapper, "hora"), TRAINING)
         baseline = "FSDP2" if wrapper == "FSDP2" else "DDP"
-        gloo = Variant("Gloo", torch_step, (workload, baseline, "gloo"), TRAINING)
-        alone = Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE)
-        times = compare(bench, python, case, [hora, gloo, alone], seconds, limit=limit)
+        variants = [hora, Variant("Gloo", torch_step, (workload, baseline, "gloo"), TRAINING)]
+        if baseline == "DDP":
+            variants += [
+                Variant(TUNED_GLOO, torch_step, (workload, BUCKET_VIEWS, "gloo"), TRAINING)
+            ]
+        variants += [Variant(ONE_PROCESS, training_steps.one_process_step, (workload,), ALONE)]
+        times = compare(bench, python, case, variants, seconds, limit=limit)
         bench.record("steps", case, times)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -81,6 +81,15 @@ class Workload:
     loss: Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
     make_optimizer: Callable[..., torch.optim.Optimizer]
     max_norm: float | None = None  # the step clips the gradients to this global norm
+
+    def batch_of(self, ranks: Iterable[int]) -> Batch:
+        """Returns the joined batches of ``ranks``. It seeds the global generator for each."""
+        batches = []
+        for rank in ranks:
+            torch.manual_seed(1 + rank)
+            batches.append(self.make_batch())
+        inputs, targets = map(torch.cat, zip(*batches))  # noqa: B905 (Horovod has Python 3.9)
+        return inputs, targets
 
 
 def small_mlp() -> nn.Module:

@@ -12,6 +12,7 @@ from benchmarks.goals.results import (
     DDP_ON_GLOO,
     DIVIDED,
     GLOO_BF16,
+    GLOO_VIEWS,
     GROUPED,
     MASKED,
     ONE_PROCESS,
@@ -36,6 +37,7 @@ ALTERNATIVES = {
     ONE_PROCESS_SORTED: "one process",
     UNEQUAL_DDP: "DDP with unequal parts",
     GLOO_BF16: "bf16_compress_hook",
+    GLOO_VIEWS: "DDP with bucket views",
     "Horovod": "Horovod, on an older PyTorch",
 }
 COLORS = {"Against DDP on Gloo": "#d55e00", "Against the best measured alternative": "#0072b2"}
@@ -68,9 +70,7 @@ CASES = (
     ),
     Case("GPT under autocast\n2 hosts, 1 Gbit/s", "autocast", "Equal parts", DIVIDED),
     *(
-        Case(
-            f"ResNet-18, wrap_optimizer\n2 hosts, {link}", "step-time", f"ResNet-18, {link}", "hora"
-        )
+        Case(f"ResNet-18\n2 hosts, {link}", "step-time", f"ResNet-18, {link}", DIVIDED)
         for link in ("1 Gbit/s", "10 Gbit/s")
     ),
 )
@@ -112,10 +112,10 @@ def _restart_sentence(tables: Tables) -> str:
     if not (row := tables.get("restarts", {}).get(RESTART_CASE)):
         return ""
     return (
-        "**Recovery from memory.** "
-        "After the loss of a rank, a Hugging Face `Trainer` with a small BERT resumes in "
-        f"{row.values['hora']:.1f} s under `horarun`, and in "
-        f"{row.values['torchrun']:.1f} s under torchrun."
+        "After the loss of a rank, a small BERT's `Trainer` resumes in "
+        f"{row.values['hora']:.1f} s with `horarun --max-restarts` and `--commit-steps`, whose "
+        "spare processes have already imported the libraries. "
+        f"torchrun starts new processes, and needs {row.values['torchrun']:.1f} s."
     )
 
 

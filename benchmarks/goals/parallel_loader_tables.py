@@ -23,8 +23,6 @@ TABLES = {
     "loader-cpu", "loader-memory", "loader-hosts", "loader-bytes", "loader-small",
     "loader-simulated",
 }  # fmt: skip
-# The blocks that are on the development page.
-DETAILS = ("loader-memory", "loader-bytes", "loader-small", "loader-simulated")
 # The assumptions of the derivation: DDP's step with 32 images, and the cores that only load.
 DEVICES = {"CPU core, 3 s per step": (3.0, 0), "GPU, 40 ms per step, 8 workers": (0.04, 8)}
 BYTES_PER_S = {"one host": math.inf, "10 Gbit/s": 10e9 / 8, "1 Gbit/s": 1e9 / 8}

@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Container
 from pathlib import Path
 
-from benchmarks.goals import data_parallel_tables, overview, parallel_loader_tables
+from benchmarks.goals import data_parallel_tables, origins, overview, parallel_loader_tables
 from benchmarks.goals.markdown import TIE, cells_of, difference_cell, speed_cell, table
 from benchmarks.goals.results import (
     ALLREDUCE_BYTES,
-    BY_DEFAULT,
     DDP_ON_GLOO,
     DDP_ON_HORA,
     DIVIDED,
     GLOO_BF16,
     GLOO_FP16,
+    GLOO_VIEWS,
     HOROVOD_ALONE,
     KEPT,
     NO_COMMUNICATION,
@@ -28,7 +28,8 @@ from benchmarks.goals.results import (
     RETURNED,
     ROOT,
     TRIPS,
-    WITH_OPTION,
+    TUNED_GLOO,
+    TUNED_HOROVOD,
     WITHOUT_TLS,
     Row,
     Tables,
@@ -42,7 +43,9 @@ PAGE = ROOT / "docs" / "guides" / "benchmarks.md"
 COLLECTIVES_PAGE = PAGE.with_name("benchmarks-collectives.md")
 DEVELOPMENT_PAGE = ROOT / "docs" / "development" / "benchmarking.md"
 README = ROOT / "README.md"
-PEERS = ("Gloo", "Horovod", "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun")
+PEERS = (
+    "Gloo", TUNED_GLOO, "Horovod", TUNED_HOROVOD, "MPI", "Open MPI", "UCC", "DeepSpeed", "torchrun",
+)  # fmt: skip
 
 # The heading of the first column of each table that has a column for each library.
 TRAINING_TABLES = {
@@ -67,19 +70,27 @@ TABLES = {
     "stragglers", "idle", "allreduce-cpu", "many-cores-time", "freed-memory",
     "packed-allreduce", "packed-steps", "packed-bytes",
 }  # fmt: skip
-ALL_TABLES = TABLES | data_parallel_tables.TABLES | parallel_loader_tables.TABLES | {"peer-options"}
-# The blocks of the divided calls that are on the development page.
-DIVIDED_DETAILS = (
+ALL_TABLES = TABLES | data_parallel_tables.TABLES | parallel_loader_tables.TABLES
+# The blocks that are on the development page.
+DETAILS = (
     "eight-ranks", "lengths-memory", "lengths-distance", "whole-batch-added", "call-share",
-    "loading-time", "lengths-passes",
+    "loading-time", "lengths-passes", "autocast", "autocast-bytes", "loader-memory", "loader-bytes",
+    "loader-small", "loader-simulated", "loader-derived", "sharded-update", "inference",
+    "compression", "stragglers", "many-cores", "freed-memory",
 )  # fmt: skip
 # The label of each further line of a training step between hosts.
 STEP_VARIANTS = {
+    DIVIDED: f"… with {DIVIDED}",
     WITHOUT_TLS: "… without TLS",
     OPTIMIZER: f"… with `{OPTIMIZER}`",
     DDP_ON_HORA: "… with DDP and `--replace-gloo`",
 }
 # The heading of each library's column.
+STEP_PEERS = {
+    DDP_ON_GLOO: f"Against {DDP_ON_GLOO}",
+    GLOO_VIEWS: "… with bucket views",
+    "Horovod": "Against Horovod",
+}
 ALLREDUCE_COLUMNS = {
     "hora": "hora",
     WITHOUT_TLS: "Without TLS",
@@ -99,6 +110,7 @@ PACKED_STEP_COLUMNS = {
 CODECS = {
     "DDP": "DDP on Gloo",
     "DDP fp16": "DDP on Gloo with `fp16_compress_hook`",
+    "DDP PowerSGD": "DDP on Gloo with `powerSGD_hook` of rank 2",
     "uncompressed": "`DistributedOptimizer`, uncompressed (default)",
     **{name: f"`compression=hvd.{name}()`" for name in ("BF16", "Int8", "Int4", "OneBit")},
     "TopK": "`compression=hvd.TopK(share=0.01)`",
@@ -162,30 +174,19 @@ def packed(tables: Tables, name: str, columns: dict[str, str]) -> str:
     return table(header, lines)
 
 
-def step_times(tables: Tables) -> str:
+def step_times(rows: dict[str, Row]) -> str:
     """Returns the training steps between hosts, with a line for each way to use hora."""
-    peers = (DDP_ON_GLOO, "Horovod")
     lines = []
-    for case, row in tables.get("step-time", {}).items():
+    for case, row in rows.items():
         local, on_older_torch = cells_of(row, (NO_COMMUNICATION, HOROVOD_ALONE))
         if HOROVOD_ALONE in row.values:
             local += f" ({on_older_torch})"
         for name, label in {"hora": case, **STEP_VARIANTS}.items():
             if name in row.values:
-                differences = (difference_cell(row, name, peer) for peer in peers)
+                differences = (difference_cell(row, name, peer) for peer in STEP_PEERS)
                 first = local if name == "hora" else ""
                 lines.append([label, first, *cells_of(row, [name]), *differences])
-    return table(["Step", "No communication", "hora", *(f"Against {x}" for x in peers)], lines)
-
-
-def compiled(tables: Tables) -> str:
-    """Returns the step times of an eager and a compiled model."""
-    names = (NO_COMMUNICATION, "hora")
-    lines = [
-        [case, *cells_of(row, names), difference_cell(row, "hora", DDP_ON_GLOO)]
-        for case, row in tables.get("compiled", {}).items()
-    ]
-    return table(["Step", "No communication", "hora", f"Against {DDP_ON_GLOO}"], lines)
+    return table(["Step", "No communication", "hora", *STEP_PEERS.values()], lines)
 
 
 def allreduce_cpu(tables: Tables) -> str:
@@ -249,23 +250,6 @@ def freed_memory(tables: Tables) -> str:
     return table(["Transformer, 10 Gbit/s", "Default", "With the variables", "Effect"], lines)
 
 
-def peer_options(tables: Tables) -> str:
-    """Returns the times of other libraries with their options for speed, and their origin."""
-    names = ("hora", BY_DEFAULT, WITH_OPTION)
-    lines = []
-    for case, row in tables.get("peer-options", {}).items():
-        faster = min(names[1:], key=row.values.__getitem__)
-        lines.append([*case.split(": "), *cells_of(row, names), speed_cell(row, "hora", faster)])
-    header = ["Case", "Other library", *names, "Speed against the faster"]
-    return "\n\n".join(filter(None, (table(header, lines), origins(tables))))
-
-
-def origins(tables: Tables) -> str:
-    """Returns the release, the machine and the software of the figures."""
-    found = {row.origin for rows in tables.values() for row in rows.values()}
-    return "\n\n".join(f"Measured with {origin}." for origin in sorted(found))
-
-
 def replace_block(page: str, name: str, content: str) -> str:
     """Replaces the text between the markers of ``name``. Raises ``ValueError`` without them."""
     before, begin, rest = page.partition(BEGIN.format(name))
@@ -278,39 +262,30 @@ def replace_block(page: str, name: str, content: str) -> str:
 def render(tables: Tables) -> dict[Path, str]:
     """Returns the new text of each page."""
     algorithms = load(path_of("algorithms"))
+    divided = load(path_of("data_parallel")) | load(path_of("autocast"))
+    loading = load(path_of("loading"))
     training = {name: comparison(x, tables.get(name, {})) for name, x in TRAINING_TABLES.items()}
+    training |= data_parallel_tables.blocks(divided) | parallel_loader_tables.blocks(loading)
     training |= {
         "packed-allreduce": packed(tables, "packed-allreduce", ALLREDUCE_COLUMNS),
         "packed-steps": packed(tables, "packed-steps", PACKED_STEP_COLUMNS),
-        "step-time": step_times(tables),
-        "compiled": compiled(tables),
+        "step-time": step_times(tables.get("step-time", {})),
+        "compiled": step_times(tables.get("compiled", {})),
         "fine-tuning": fine_tuning(tables),
         "sharded-update": sharded_update(tables),
         "compression": compression(algorithms["compression"]),
         "stragglers": stragglers(algorithms["stragglers"]),
-        "origin": origins(tables | algorithms),
+        "many-cores": many_cores(tables),
+        "freed-memory": freed_memory(tables),
+        "origin": origins.describe(tables | algorithms | divided | loading),
     }
-    divided, autocast = load(path_of("data_parallel")), load(path_of("autocast"))
-    training |= data_parallel_tables.blocks(divided | autocast)
-    details = {name: training.pop(name) for name in DIVIDED_DETAILS}
-    training |= {
-        "data-parallel-origin": data_parallel_tables.origins(divided),
-        "autocast-origin": origins(autocast),
-        "peer-options": peer_options(load(path_of("peer_options"))),
-    }
-    loading = load(path_of("loading"))
-    training |= parallel_loader_tables.blocks(loading) | {"loader-origin": origins(loading)}
-    details |= {name: training.pop(name) for name in parallel_loader_tables.DETAILS}
     collectives = {
         name: comparison(x, tables.get(name, {})) for name, x in COLLECTIVE_TABLES.items()
     }
     collectives |= {"idle": idle(tables), "allreduce-cpu": allreduce_cpu(tables)}
-    blocks = {PAGE: training, COLLECTIVES_PAGE: collectives}
-    blocks[DEVELOPMENT_PAGE] = details | {
-        "many-cores": many_cores(tables),
-        "freed-memory": freed_memory(tables),
-    }
-    blocks[README] = {"summary": overview.summary(tables | divided | autocast)}
+    details = {name: training.pop(name) for name in DETAILS}
+    blocks = {PAGE: training, COLLECTIVES_PAGE: collectives, DEVELOPMENT_PAGE: details}
+    blocks[README] = {"summary": overview.summary(tables | divided)}
     pages = {}
     for path, contents in blocks.items():
         pages[path] = path.read_text(encoding="utf-8")

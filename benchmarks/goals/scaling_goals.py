@@ -22,7 +22,9 @@ from benchmarks.goals.results import (
     ALLREDUCE_BYTES,
     DDP_ON_GLOO,
     DDP_ON_HORA,
+    DIVIDED,
     EARLIER,
+    GLOO_VIEWS,
     HORA_VARIANTS,
     HOROVOD_ADJUSTED,
     HOROVOD_ALONE,
@@ -36,6 +38,7 @@ from benchmarks.goals.step_timing import PAIRS, Schedule, Steps, start_job, star
 from benchmarks.gpu.resnet import resnet50
 
 BASELINES = (NO_COMMUNICATION, HOROVOD_ALONE)  # of a model that really computes
+TWO_HOST_VARIANTS = (WITHOUT_TLS, DIVIDED, GLOO_VIEWS)  # beside those of every row
 SLOW_LINK_SCHEDULE = Schedule(turns=8)
 CPU_BOUND_SCHEDULE = Schedule(turns=25, warmup_steps=3)
 # TCP's windows grow during the first steps, and shrink during the turns of the other libraries.
@@ -203,7 +206,7 @@ def scaling_on_switch(bench: Bench) -> None:
 @goal("T2")
 def real_resnet_scaling(bench: Bench) -> None:
     """Scaling efficiency of a real ResNet-18 on two hosts with a link of 1 Gbit/s."""
-    names = compared(bench, WITHOUT_TLS, *BASELINES)
+    names = compared(bench, *TWO_HOST_VARIANTS, *BASELINES)
     with (
         emulated(bench, Setup(hosts=2, mbit=1000)) as network,
         start_jobs(bench, network, names, divides_cores=True) as started,
@@ -303,7 +306,7 @@ def compiled_model_scaling(bench: Bench) -> None:
     workload = models.DIGITS if bench.is_quick else models.GPT_SGD
     libraries = ("hora", DDP_ON_GLOO, NO_COMMUNICATION)
     variants = [(case, library) for case in (EAGER, COMPILED) for library in libraries]
-    variants.append((COMPILED_BY_HORA, "hora"))
+    variants += [(EAGER, DIVIDED), (EAGER, GLOO_VIEWS), (COMPILED_BY_HORA, "hora")]
     started = {}
     with emulated(bench, Setup(hosts=2, mbit=1000)) as network, ExitStack() as stack:
         for case, library in variants:
@@ -328,7 +331,7 @@ def compiled_model_scaling(bench: Bench) -> None:
 def scaling_on_fast_link(bench: Bench) -> None:
     """Real and emulated steps on two hosts with a link of 10 Gbit/s."""
     rows = {x: FAST_LINK_ROWS[x] for x in filter(bench.selects, FAST_LINK_ROWS)}
-    names = compared(bench, WITHOUT_TLS, *(BASELINES if any(rows.values()) else ()))
+    names = compared(bench, *TWO_HOST_VARIANTS, *(BASELINES if any(rows.values()) else ()))
     with (
         emulated(bench, Setup(hosts=2, mbit=10_000)) as network,
         start_jobs(bench, network, names, divides_cores=True) as started,

@@ -19,10 +19,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 
 from benchmarks.cluster.network import sent_bytes
 from benchmarks.goals import collectives, models, values, worker
+from benchmarks.goals.process_groups import register_bf16_hook
 from benchmarks.goals.worker import Call
 
 DDP_BUCKET_MB = 25  # PyTorch's default
@@ -33,6 +33,7 @@ WRAPPED = "wrap_optimizer"
 DATA_PARALLEL = "data_parallel"  # with wrap_optimizer; the step passes the whole batch
 SYNCHRONIZED = "synchronize()"  # a DistributedOptimizer in a script that could clip its gradients
 BF16_HOOK = "bf16_compress_hook"  # DDP with that hook
+BUCKET_VIEWS = "gradient_as_bucket_view"  # DDP with that option
 # With unequal parts, the samples of rank 0; each further rank has one more. A weight that is a
 # power of two would leave the low bytes of the gradients zero.
 SMALLEST_PART = 21
@@ -40,7 +41,7 @@ SMALLEST_PART = 21
 TOLERANCES = {torch.float32: 1e-5, torch.bfloat16: 2e-2}
 
 _steps: list[Call] = []  # runs a step, returns a checksum of its result, and may reset its input
-_script = ""  # WRAPPED, DATA_PARALLEL, SYNCHRONIZED, BF16_HOOK, or "" for a plain script
+_script = ""  # one of the constants from WRAPPED to BUCKET_VIEWS, or "" for a plain script
 
 
 @dataclass(frozen=True)
@@ -184,9 +185,11 @@ def distribute(
     if worker.hvd:
         return model, worker.hvd.DistributedOptimizer(optimizer, model.named_parameters())
     if dist.is_initialized():
+        if _script == BUCKET_VIEWS:
+            ddp_options["gradient_as_bucket_view"] = True
         model = nn.parallel.DistributedDataParallel(model, **ddp_options)
-        if _script == BF16_HOOK:  # without NCCL, DDP rejects this hook by its name
-            model.register_comm_hook(None, lambda _, bucket: bf16_compress_hook(None, bucket))
+        if _script == BF16_HOOK:
+            register_bf16_hook(model)
     return model, optimizer
 
 
@@ -220,14 +223,14 @@ def prepare_emulated(gradients: Gradients, step_s: float, warmup_steps: int = 0)
 
 
 def prepare_real(workload: models.Workload, backend: str = "") -> None:
-    """Selects a real step, on a batch that differs between the ranks. A backend compiles it."""
+    """Selects a real step, in which each rank computes other rows. A backend compiles it."""
     torch.manual_seed(0)
     model = workload.make_model()
     model, optimizer = distribute(model, workload.make_optimizer(model.parameters()))
     if backend:
         model = torch.compile(model, backend=backend)
-    torch.manual_seed(1 + worker.rank)
-    inputs, targets = workload.make_batch()
+    ranks = range(worker.size) if _script == DATA_PARALLEL else [worker.rank]
+    inputs, targets = workload.batch_of(ranks)
 
     def step() -> None:
         optimizer.zero_grad()

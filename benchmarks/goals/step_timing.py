@@ -27,6 +27,7 @@ from benchmarks.goals.results import (
     EARLIER,
     EARLIER_DDP_ON_HORA,
     GLOO_BF16,
+    GLOO_VIEWS,
     HORA_VARIANTS,
     HOROVOD_ADJUSTED,
     HOROVOD_ALONE,
@@ -36,7 +37,13 @@ from benchmarks.goals.results import (
     REFERENCE,
     WITHOUT_TLS,
 )
-from benchmarks.goals.scaling_steps import BF16_HOOK, DATA_PARALLEL, SYNCHRONIZED, WRAPPED
+from benchmarks.goals.scaling_steps import (
+    BF16_HOOK,
+    BUCKET_VIEWS,
+    DATA_PARALLEL,
+    SYNCHRONIZED,
+    WRAPPED,
+)
 
 
 @dataclass(frozen=True)
@@ -61,16 +68,17 @@ LIBRARIES = {
     DDP_ON_HORA: Library("DDP", variables=(("HORA_REPLACE_GLOO", "1"),)),
     DDP_ON_GLOO: Library("DDP", variables=(("HORA_REPLACE_GLOO", "0"),)),
     GLOO_BF16: Library("DDP", BF16_HOOK, (("HORA_REPLACE_GLOO", "0"),)),
+    GLOO_VIEWS: Library("DDP", BUCKET_VIEWS, (("HORA_REPLACE_GLOO", "0"),)),
     "Horovod": Library("horovod", is_horovod=True),
     NO_COMMUNICATION: Library(""),
     HOROVOD_ALONE: Library("", is_horovod=True),
 }
 LIBRARIES |= {EARLIER[name]: replace(LIBRARIES[name], is_reference=True) for name in EARLIER}
 LIBRARIES[EARLIER_DDP_ON_HORA] = replace(LIBRARIES[DDP_ON_HORA], is_reference=True)
-_PEERS = (DDP_ON_GLOO, "Horovod", HOROVOD_ADJUSTED)
+_PEERS = (DDP_ON_GLOO, GLOO_VIEWS, "Horovod", HOROVOD_ADJUSTED)
 # The libraries whose differences are recorded.
 PAIRS = [
-    *itertools.product((*HORA_VARIANTS, *EARLIER.values(), DDP_ON_HORA), _PEERS),
+    *itertools.product((*HORA_VARIANTS, *EARLIER.values(), DIVIDED, DDP_ON_HORA), _PEERS),
     *itertools.product(("hora",), (OPTIMIZER, SYNCHRONIZED, DDP_ON_HORA)),
     *EARLIER.items(),
 ]

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.goals import worker
-from benchmarks.goals.models import Batch, Workload
+from benchmarks.goals.models import Workload
 from benchmarks.goals.process_groups import process_group
 from benchmarks.goals.results import ROOT
 from benchmarks.goals.worker import Call
@@ -33,11 +33,6 @@ def new_model(workload: Workload) -> nn.Module:
     return workload.make_model()
 
 
-def batch_of(workload: Workload, rank: int) -> Batch:
-    torch.manual_seed(1 + rank)
-    return workload.make_batch()
-
-
 def make_step(
     workload: Workload,
     model: nn.Module,
@@ -45,8 +40,7 @@ def make_step(
     ranks: Sequence[int] = (),
 ) -> Call:
     """Returns the step that all variants share, on the batches of ``ranks`` or of this rank."""
-    batches = [batch_of(workload, rank) for rank in ranks or [worker.rank]]
-    inputs, targets = map(torch.cat, zip(*batches, strict=True))
+    inputs, targets = workload.batch_of(ranks or [worker.rank])
 
     def step() -> None:
         optimizer.zero_grad()
@@ -75,7 +69,7 @@ def checked(step: Call, workload: Workload, model: nn.Module, ranks: Sequence[in
     for _ in range(CHECKED_STEPS):
         step()
         optimizer.zero_grad()
-        for inputs, targets in (batch_of(workload, rank) for rank in ranks):
+        for inputs, targets in (workload.batch_of([rank]) for rank in ranks):
             (workload.loss(reference(inputs), targets) / len(ranks)).backward()
         clip_and_step(workload, reference, optimizer)
     expected = flatten(reference.parameters())

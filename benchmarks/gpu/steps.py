@@ -16,10 +16,10 @@ import hora.torch as hvd
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.cluster.network import sent_bytes
+from benchmarks.goals.process_groups import register_bf16_hook
 from benchmarks.goals.results import (
     DDP_ON_HORA,
     DDP_ON_NCCL,
@@ -85,8 +85,7 @@ def _with_ddp(variant: str, workload: Workload, model: nn.Module) -> nn.Module:
         model = nn.SyncBatchNorm.convert_sync_batchnorm(model, group)
     ddp = DistributedDataParallel(model, process_group=group, gradient_as_bucket_view=True)
     if variant == NCCL_BF16:
-        # DDP rejects the hook by its name if PyTorch lacks NCCL, although it works on Gloo.
-        ddp.register_comm_hook(None, lambda _, bucket: bf16_compress_hook(None, bucket))
+        register_bf16_hook(ddp)
     return ddp
 
 

@@ -180,8 +180,9 @@ def test_goal_is_published_without_changing_other_tables(step_seconds, monkeypat
         outcome = Bench().measure(GOALS[code])
         save(mock.Mock(publish=True, output=None), code, RUN, outcome.tables)
     after = page()
-    assert set(before.splitlines()) < set(after.splitlines())
-    assert "Measured with hora 0.2.0 on 2 cores (Chip)" in after
+    unchanged = {line for line in before.splitlines() if not line.startswith("Measured with")}
+    assert unchanged < set(after.splitlines())
+    assert "With hora 0.2.0 on 2 cores (Chip)" in after
     cells = "2,000 ms | 1,000 ms (2.00×) | 800 ms (2.50×), 4 passes" + 2 * " | 1,000 ms (2.00×)"
     assert f"| DistilGPT-2, reviews, batch 8 | {cells} | **25.0 ± 0.0% longer** |" in after
     assert "| DistilGPT-2, reviews, batch 8 | 2e-08 | 2e-08 | 2e-08 |" in after
@@ -189,19 +190,3 @@ def test_goal_is_published_without_changing_other_tables(step_seconds, monkeypat
     overview.draw_chart(overview.saved_tables(), tmp_path / "chart.svg")
     texts = "T5-small, independent targets", "0.80× (batch_rebalance, 4 passes)"
     assert all(f">{text}<" in (tmp_path / "chart.svg").read_text() for text in texts)
-
-
-def test_page_names_the_subjects_of_each_release_only_if_there_are_several():
-    old, new = (results.Row({}, run=run) for run in (RUN, RUN.replace("0.2.0", "0.3.0")))
-    origins = report.data_parallel_tables.origins
-    assert origins({"encoder": {"row": old}, "speech": {"row": old}}).endswith("PyTorch 2.13.0.")
-    first, second = origins({"encoder": {"row": old}, "speech": {"row": new}}).split("\n\n")
-    assert "0.2.0" in first
-    assert first.endswith(": MiniLM on one host.")
-    assert second.endswith(": wav2vec2.")
-
-
-def test_table_of_options_compares_with_the_faster_setting():
-    row = results.Row({"hora": 2.0, results.BY_DEFAULT: 4.0, results.WITH_OPTION: 1.0}, run=RUN)
-    text = report.peer_options({"peer-options": {"MLP: DDP with views": row}})
-    assert "| MLP | DDP with views | 2,000 ms | 4,000 ms | 1,000 ms | **0.50×** |" in text

@@ -32,6 +32,7 @@ from benchmarks.goals import (
     jobs,
     models,
     network_goals,
+    origins,
     overview,
     packing_goals,
     paired,
@@ -47,7 +48,7 @@ from benchmarks.goals import (
     training_steps,
     worker,
 )
-from benchmarks.goals.__main__ import GOALS, PUBLISHED, parse_arguments, save
+from benchmarks.goals.__main__ import GOALS, PUBLISHED, SUITES, parse_arguments, save
 from benchmarks.goals.measure import Bench, Variant
 from benchmarks.goals.results import Row, format_size
 from benchmarks.gpu.resnet import resnet50
@@ -159,7 +160,7 @@ def test_pages_show_wins_losses_and_runs_but_no_empty_tables(tmp_path):
     assert "| MLP | 1.3× | **0.67×** |" in page
     assert "| `ShardedUpdate`, MLP | 3,000 ms | 6,000 ms | 1,000 ms | 2.0× Gloo |" in page
     assert "| sum |" in page and "| gather, BBR |" in page
-    assert "Measured with hora 0.2.0 on 2 cores (Chip) with PyTorch 2.13.0.\n" in page
+    assert "With hora 0.2.0 on 2 cores (Chip) with PyTorch 2.13.0: steps on one host, " in page
     assert "abc1234" not in page
     assert "| Generation |" not in page
 
@@ -207,6 +208,12 @@ def test_table_that_needs_further_rows_is_left_out_until_it_has_them():
     assert report.compression({"sent per host": row}) == ""
 
 
+@pytest.mark.parametrize("tuned", [results.TUNED_GLOO, results.TUNED_HOROVOD])
+def test_speed_is_against_the_faster_setting_of_another_library(tuned):
+    row = Row({"hora": 2.0, "Gloo": 4.0, "Horovod": 4.0, tuned: 1.0})
+    assert report.speed_against_best(row) == f"**0.50×** {tuned}"
+
+
 def test_pages_show_horovod_beside_hora():
     times = {"hora": 1.0, "Horovod": 2.5}
     tables = {"one-host": {"allreduce, 1 MiB": Row(times | {"Gloo": 3.0})}}
@@ -220,16 +227,18 @@ def test_pages_show_horovod_beside_hora():
 )
 def test_step_times_follow_the_results(step_seconds, tmp_path, own, difference):
     step_seconds |= {"hora": own, "hora without TLS": 0.5, "Horovod": 3 * own}
+    step_seconds |= {results.DIVIDED: 0.6, results.GLOO_VIEWS: own / 2}
     page = report.render(saved(tmp_path, Bench().measure(GOALS["T11"], "ResNet-18")))[report.PAGE]
-    assert f" ms | {difference} | 66.7 ± 0.0% shorter |" in page
+    assert f" ms | {difference} | **100.0 ± 0.0% longer** | 66.7 ± 0.0% shorter |" in page
     assert "| … without TLS |  | 500 ms | 50.0 ± 0.0% shorter |" in page
+    assert "| … with `data_parallel` |  | 600 ms | 40.0 ± 0.0% shorter |" in page
 
 
 @pytest.mark.parametrize(
     ("own", "speed"), [(0.8, "1.2×"), (0.742, "1.3×"), (1.0, "tie"), (1.25, "0.80×")]
 )
 def test_chart_follows_the_results(tmp_path, own, speed):
-    times = {"hora": [own] * 2, "DDP on Gloo": [1.0] * 2, "Horovod": [3 * own] * 2}
+    times = {results.DIVIDED: [own] * 2, "DDP on Gloo": [1.0] * 2, "Horovod": [3 * own] * 2}
     times[results.ONE_PROCESS] = [4 * own] * 2
     figures = paired.Figures(times, packing_goals.PAIRS)
     row = "ResNet-18, 10 Gbit/s"
@@ -317,25 +326,35 @@ def test_restart_sentence_follows_the_results(monkeypatch, times, seconds, cell)
     monkeypatch.setattr(recovery_goals, "run_program", lambda *_, **__: output)
     monkeypatch.setattr(peers, "python_path", mock.Mock())
     pages = report.render(Bench().measure(GOALS["R2"], overview.RESTART_CASE).tables)
-    assert f"in {seconds} under `horarun`, and in 8.0 s under torchrun" in pages[report.README]
+    assert re.search(f"resumes in {seconds} with `horarun.* needs 8.0 s", pages[report.README])
     assert f"| {seconds} | 8.0 s | {cell} |" in pages[report.PAGE]
 
 
-@pytest.mark.parametrize(
-    "names", [("comparisons", "algorithms"), ("peer_options",), ("loading",), ("autocast",)]
-)
-def test_published_figures_are_of_one_release_and_one_machine(names):
-    suites = [results.load(results.path_of(name)) for name in names]
-    origins = {row.origin for each in suites for rows in each.values() for row in rows.values()}
-    assert len(origins) == any(suites), "measure all tables again: make bench"
+@pytest.mark.parametrize("subject", origins.SUBJECTS)
+def test_published_figures_of_a_subject_are_of_one_release_and_one_machine(subject):
+    tables = {
+        x: rows for suite in SUITES for x, rows in results.load(results.path_of(suite)).items()
+    }
+    assert len(origins.origins_of(tables, subject)) == 1, f"measure all tables of {subject} again"
 
 
-def test_published_figures_of_each_divided_goal_are_of_one_release_and_one_machine():
+def test_each_published_table_has_a_subject():
+    assert {name for names in origins.SUBJECTS.values() for name in names} == report.ALL_TABLES
+
+
+def test_page_names_the_subjects_that_are_not_of_the_main_release():
+    old, new = ({"row": Row({}, run=run)} for run in (RUN, RUN.replace("0.2.0", "0.3.0")))
+    assert origins.describe({"encoder": old, "speech": old}).endswith("PyTorch 2.13.0.")
+    main, others = origins.describe({"encoder": old, "speech": new, "steps": new}).split("\n\n")
+    assert "0.3.0" in main
+    assert others.startswith("- With hora 0.2.0 ") and others.endswith(": MiniLM on one host.")
+
+
+def test_details_of_each_divided_goal_have_all_of_its_rows():
     tables = results.load(results.path_of("data_parallel"))
     for name, rows in tables.items():
         main = tables[re.sub("-(memory|distance|passes)$", "", name)]
         assert rows.keys() == main.keys(), f"measure all rows of {name} again"
-        assert len({row.origin for row in (*rows.values(), *main.values())}) == 1, name
 
 
 def test_publishing_measures_the_published_rows_without_an_earlier_version(monkeypatch):
@@ -445,10 +464,11 @@ def test_compiled_model_is_compared_with_its_compiled_step_without_communication
     step_seconds["`torch.compile(model)`, no communication"] = 0.8
     outcome = Bench().measure(GOALS["T10"])
     assert outcome.status == "MISSED"
-    assert report.compiled(outcome.tables).splitlines()[2:] == [
-        "| Eager | 1,000 ms | 1,200 ms | tie (+0.0 ± 0.0%) |",
-        "| `torch.compile(model)` | 800 ms | 1,000 ms | tie (+0.0 ± 0.0%) |",
-        '| `torch.compile(model, backend="hora")` | 800 ms | 1,000 ms | tie (+0.0 ± 0.0%) |',
+    assert report.step_times(outcome.tables["compiled"]).splitlines()[2:] == [
+        "| Eager | 1,000 ms | 1,200 ms | tie (+0.0 ± 0.0%) | **20.0 ± 0.0% longer** |",
+        "| … with `data_parallel` |  | 1,000 ms | 16.7 ± 0.0% shorter | tie (+0.0 ± 0.0%) |",
+        "| `torch.compile(model)` | 800 ms | 1,000 ms | tie (+0.0 ± 0.0%) | – |",
+        '| `torch.compile(model, backend="hora")` | 800 ms | 1,000 ms | tie (+0.0 ± 0.0%) | – |',
     ]
 
 
