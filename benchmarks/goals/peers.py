@@ -143,7 +143,7 @@ def build_reference() -> str:
             _run_installer(name, "git", "-C", ROOT, "archive", "-o", archive, REFERENCE_COMMIT)
             _run_installer(name, "tar", "-C", source, "-xf", archive)
             pip = [python, "-m", "pip", "install", "--ignore-installed", "--no-build-isolation"]
-            options = [f"-Ccmake.define.{x}=OFF" for x in ("HORA_PLUGINS", "HORA_CUDA")]
+            options = [f"--config-settings=cmake.define.HORA_{x}=OFF" for x in ("PLUGINS", "CUDA")]
             _run_installer(name, *pip, "--no-deps", *options, source)
         (folder / ".installed").touch()
     return str(python)
