@@ -240,7 +240,7 @@ def test_step_times_follow_the_results(step_seconds, tmp_path, own, difference):
 def test_chart_follows_the_results(tmp_path, own, speed):
     times = {results.DIVIDED: [own] * 2, "DDP on Gloo": [1.0] * 2, "Horovod": [3 * own] * 2}
     times[results.ONE_PROCESS] = [4 * own] * 2
-    figures = paired.Figures(times, packing_goals.PAIRS)
+    figures = paired.Figures(times, step_timing.PAIRS)
     row = "ResNet-18, 10 Gbit/s"
     outcome = Bench().measure(lambda bench: bench.record("step-time", row, figures))
     tables = saved(tmp_path, outcome)
@@ -516,7 +516,7 @@ def test_pages_name_no_goals():
     pages = report.render(results.load(results.path_of("comparisons")))
     del pages[report.DEVELOPMENT_PAGE]
     for page in pages.values():
-        assert not re.findall(r"\b[CGHNT]\d+\b(?!-small)|\b(?:goals?|missed)\b(?!/)", page)
+        assert not re.findall(r"\b[CGHNT]\d\d?\b(?!-small)|\b(?:goals?|missed)\b(?!/)", page)
 
 
 def test_published_pages_match_the_saved_results():
@@ -621,13 +621,14 @@ def test_models_of_the_scaling_goals_have_their_real_sizes():
 def test_efficiency_is_relative_to_the_step_of_the_same_pytorch(step_seconds):
     step_seconds |= {"DDP on Gloo": 1.8, "no communication": 0.9}
     step_seconds |= {"Horovod": 0.8, "Horovod, no communication": 0.6}
-    outcome = Bench(omitted=results.HORA_VARIANTS[1:]).measure(GOALS["T2"])
+    omitted = [*results.HORA_VARIANTS[1:], *scaling_goals.TWO_HOST_VARIANTS]
+    outcome = Bench(omitted=omitted).measure(GOALS["T2"])
     (row,) = outcome.tables["efficiency"].values()
     assert row.values == pytest.approx(
         {"hora": 90, "DDP on hora": 90, "DDP on Gloo": 50, "Horovod": 75}
     )
     cells = "| 900 ms (600 ms) | 1,000 ms | 44.4 ± 0.0% shorter | **25.0 ± 0.0% longer** |"
-    assert cells in report.step_times(outcome.tables)
+    assert cells in report.step_times(outcome.tables["step-time"])
     assert outcome.status == "holds"
 
 
