@@ -150,8 +150,14 @@ tidy: $(SETUP) ## Run clang-tidy on every source
 test-quick: $(INSTALL) ## Run the Python unit tests, and the parallel tests on 2 ranks
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh quick
 
-test: test-cpp ## Test every component: the basic tier of the C++ and Python tests
-	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh basic
+test: test-core ## Test every component: the basic tier of the C++ and Python tests
+	$(MAKE) test-package
+
+test-core: test-cpp ## Run the part of test that does not depend on hora.torch: the C++ and launcher tests
+	tools/run_python_tests.sh launcher
+
+test-package: build-tests ## Run the rest of test
+	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh package
 	@find build/release/omitted -type f -printf 'make test: not tested: %f: ' -exec cat {} \;
 
 test-extended: test-cpp-extended ## Run the extended tier: more rank counts and backends, and long jobs
@@ -203,7 +209,7 @@ test-versions: ## Test with the oldest and the newest PyTorch (3 GB each); RELEA
 	$(MAKE) $(addprefix test-,$(RELEASES))
 
 test-newest: $(INSTALL) ## Run the basic and extended tiers on the newest PyTorch (3 GB), except the basic tests that use no PyTorch
-	for suite in basic extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
+	for suite in package extended; do HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh $$suite newest; done
 
 test-oldest: $(INSTALL) ## Run the tests marked torch_version on the oldest PyTorch that the backend supports
 	tools/run_python_tests.sh torch_version oldest

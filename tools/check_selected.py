@@ -12,8 +12,8 @@ from pathlib import Path
 # The folders and files that the stages pass to pytest, with the markers of the tests that no stage
 # selects there. Update this table when a stage changes its selection.
 OMITTED_MARKERS = {
-    "tests/python/unit": ["full", "slow"],  # test, test-newest-ci
-    "tests/python/launch": [],  # test, test-newest-ci, test-slow
+    "tests/python/unit": ["full", "slow"],  # test-package, test-newest-ci
+    "tests/python/launch": [],  # test-core, test-package, test-newest-ci, test-slow
     "tests/python/parallel": [],
     "tests/python/integration": [],
     "tests/chaos": [],

@@ -7,6 +7,8 @@
 # SUITE is one of:
 #   quick           the unit tests and the parallel tests of basic
 #   basic           the basic tier
+#   launcher        the launcher tests of basic that do not use PyTorch
+#   package         the other tests of basic
 #   extended        the extended tier, and the repeats on other numbers of ranks and backends
 #   ci              the parts of basic and extended that `make ci` runs on the newest PyTorch
 #   rest            the other parts of these two, and the integrations that are installed
@@ -14,8 +16,7 @@
 #   torch_version   the tests with this marker. Without RELEASE, only those that basic omits
 #   torch_api       the tests with this marker
 # RELEASE is a folder of tools/torch_releases. The default is the PyTorch of the python on PATH.
-# With RELEASE, basic omits the tests that do not use PyTorch, because `make test` runs them: those
-# marked torch_independent, and the launcher tests that are not marked torch_version.
+# With RELEASE, the tests marked torch_independent are omitted, because `make test` runs them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -44,6 +45,8 @@ folder=tests/python/parallel
 }
 # Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
+# The subjects of the README's steps. The suite ci omits the extended, CPU-bound jobs of the others.
+main_subjects=(tests/python/integration/{cli,data,horovod_api,optimizer,package})
 
 # NAME LOG: prints the percentage in pytest's log at intervals, until the end of standard input.
 show_progress() {
@@ -152,20 +155,28 @@ run_quick() {
 }
 
 run_basic() {
+  run_package
+  run_launcher
+}
+
+run_package() {
   run_quick
-  if [ -n "$release" ]; then
-    run_here launch --tier basic -m torch_version tests/python/launch
-  else
-    # The launcher tests and the whole jobs spend much of their time waiting.
-    run_here launch -n "$((cores + 1))" --maxprocesses 12 --tier basic tests/python/launch
-  fi
+  run_here launch_with_torch -n "$cores" --maxprocesses 4 --tier basic -m torch_version \
+    tests/python/launch
   run_basic_jobs
+}
+
+# The launcher tests spend much of their time waiting.
+run_launcher() {
+  run_here launch -n "$((cores + 1))" --maxprocesses 12 --tier basic -m "not torch_version" \
+    tests/python/launch
 }
 
 run_extended() {
   run_extended_on_one_host
   run_over_other_backends
-  run_extended_jobs
+  run_waiting_jobs
+  run_cpu_bound_jobs "${jobs[@]}"
 }
 
 run_ci() {
@@ -173,7 +184,8 @@ run_ci() {
   run_over_memory np2 2 basic_marked
   run_basic_jobs
   run_extended_on_one_host
-  run_extended_jobs
+  run_waiting_jobs
+  run_cpu_bound_jobs --dist loadfile "${main_subjects[@]}"
 }
 
 run_rest() {
@@ -181,6 +193,7 @@ run_rest() {
     tests/python/unit
   run_over_memory np2 2 basic_unmarked
   run_over_other_backends
+  run_cpu_bound_jobs "${jobs[@]}" "${main_subjects[@]/#/--ignore=}"
   run_here ecosystem -n 2 --timeout 330 --dist loadfile --tier full tests/python/ecosystem
 }
 
@@ -214,11 +227,12 @@ run_over_other_backends() {
   run_over_mpi mpich brief
 }
 
-run_extended_jobs() {
-  # Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests follow.
-  run_here jobs -n 3 --tier extended -m "not cpu_bound" "${jobs[@]}"
-  run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 \
-    --tier extended -m cpu_bound "${jobs[@]}"
+# The extended jobs with timing assertions mostly wait, so three run at a time.
+run_waiting_jobs() { run_here jobs -n 3 --tier extended -m "not cpu_bound" "${jobs[@]}"; }
+
+# ARGUMENT...: runs the extended, CPU-bound jobs that these arguments of pytest select.
+run_cpu_bound_jobs() {
+  run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 --tier extended -m cpu_bound "$@"
 }
 
 run_manual() {
@@ -278,9 +292,9 @@ use_release() {
 }
 
 case $suite in
-quick | basic | extended | ci | rest | manual) run_suite=("run_$suite") ;;
+quick | basic | launcher | package | extended | ci | rest | manual) run_suite=("run_$suite") ;;
 torch_version | torch_api) run_suite=(run_marked "$suite") ;;
-*) echo "usage: $0 quick|basic|extended|ci|rest|manual|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
+*) echo "usage: $0 quick|basic|launcher|package|extended|ci|rest|manual|torch_version|torch_api [newest|oldest|oldest_api]" >&2 && exit 2 ;;
 esac
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 if [ "$suite" = ci ]; then logs+=/ci; fi

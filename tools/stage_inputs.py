@@ -39,7 +39,7 @@ MANUAL = (
     *("docs/*", "mkdocs.yml", "benchmarks/results/*", "tests/cuda_simulator/README.md"),
     *("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"),
 )
-# Only the stage "test" tests the other files of this group.
+# Only the stage "test-package" tests the other files of this group.
 NOT_CODE = (*MANUAL, ".github/*", "tools/check_selected.py")
 CPP_STAGE = (
     *NOT_CODE,
@@ -59,7 +59,14 @@ RELEASE_STAGE = (
 
 # The files that each stage ignores. A stage that is not listed ignores none.
 IGNORED: dict[str, tuple[str, ...]] = {
-    "test": MANUAL,
+    "test-core": (
+        *NOT_CODE,
+        *below("python/hora", "torch integrations cli/verify"),
+        *below("tests/python", "unit parallel integration ecosystem"),
+        *below("tests", "chaos cuda_simulator release systems typing"),
+        *("tests/gpu/*.py", "benchmarks/goals/*"),
+    ),
+    "test-package": MANUAL,
     **dict.fromkeys(
         ["check-locks", "tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm"], CPP_STAGE
     ),
@@ -102,7 +109,7 @@ IGNORED: dict[str, tuple[str, ...]] = {
 }
 # Each of these stages repeats the tests of the manual for other stages, which ignore the manual.
 MANUAL_STAGES = {
-    "test-manual": ("test", "test-newest-ci"),
+    "test-manual": ("test-core", "test-package", "test-newest-ci"),
     "test-manual-rest": ("test-slow", "test-ecosystem"),
 }
 

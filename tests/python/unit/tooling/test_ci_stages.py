@@ -196,11 +196,11 @@ def test_stage_is_due_after_a_failure_and_after_a_change_of_the_makefile():
     ("name", "expected"),
     [
         ("docs/guides/training.md", SOURCE_CHECKS | MANUAL_STAGES),
-        (".github/workflows/nightly.yml", SOURCE_CHECKS | {"test"}),
-        ("tests/cpp/net/a_test.cc", SOURCE_CHECKS | CPP_STAGES | {"test"}),
+        (".github/workflows/nightly.yml", SOURCE_CHECKS | {"test-package"}),
+        ("tests/cpp/net/a_test.cc", SOURCE_CHECKS | CPP_STAGES | {"test-core", "test-package"}),
         (
             "python/hora/torch/optimizer/a.py",
-            CODE_STAGES - CPP_STAGES - {"test-slurm", "test-systems"},
+            CODE_STAGES - CPP_STAGES - {"test-core", "test-slurm", "test-systems"},
         ),
         ("python/hora/elastic/a.py", CODE_STAGES - CPP_STAGES - RELEASE_STAGES),
         ("python/hora/keras/a.py", CODE_STAGES - CPP_STAGES - RELEASE_STAGES | {"test-ecosystem"}),
@@ -233,11 +233,11 @@ def test_only_test_files_of_the_full_tier_affect_the_slow_tests():
 def test_uncommitted_change_repeats_the_stage(command, has_repository):
     if not has_repository:
         shutil.rmtree(".git")
-    record_pass("test")
+    record_pass("test-package")
     write("build/output")
-    assert "test" not in due_stages()
+    assert "test-package" not in due_stages()
     run("sh", "-c", command)
-    assert "test" in due_stages()
+    assert "test-package" in due_stages()
 
 
 def test_other_compiler_repeats_the_stages(monkeypatch):
@@ -268,9 +268,9 @@ def test_stage_runs_without_a_record_if_git_fails():
     write("bin/git", "#!/bin/sh\nexit 1\n")
     Path("bin/git").chmod(0o755)
     made, output = made_by()
-    assert {"docs", "test", "tsan-ci"} <= made
-    assert "cannot record the inputs of test," in output
-    assert not (RECORDS / "test/passed").exists()
+    assert {"docs", "test-core", "tsan-ci"} <= made
+    assert "cannot record the inputs of test-core," in output
+    assert not (RECORDS / "test-core/passed").exists()
 
 
 def test_ignored_patterns_match_files_of_the_repository():
@@ -282,7 +282,9 @@ def test_ignored_patterns_match_files_of_the_repository():
 
 
 @pytest.mark.parametrize(
-    "stage", ["test", "docs", "check-sources"], ids=["foreground", "background", "later background"]
+    "stage",
+    ["test-core", "docs", "check-sources"],
+    ids=["foreground", "background", "later background"],
 )
 def test_failed_stage_fails_the_run(stage):
     assert f"{stage} (failed)" in run(".ci/run", FAILING=stage, code=1)
@@ -295,7 +297,7 @@ def test_only_background_stages_run_in_a_session_of_low_priority():
     own_priority = Path("/proc/self/autogroup").read_text()
     run(".ci/run")
     assert Path("docs.priority").read_text().endswith(" nice 1\n")  # instead of 19; see project
-    assert Path("test.priority").read_text() == own_priority
+    assert Path("test-core.priority").read_text() == own_priority
 
 
 def test_unknown_stage_is_rejected_before_any_stage_runs():
