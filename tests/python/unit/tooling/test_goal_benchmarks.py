@@ -516,7 +516,9 @@ def test_pages_name_no_goals():
     pages = report.render(results.load(results.path_of("comparisons")))
     del pages[report.DEVELOPMENT_PAGE]
     for page in pages.values():
-        assert not re.findall(r"\b[CGHNT]\d\d?\b(?!-small)|\b(?:goals?|missed)\b(?!/)", page)
+        assert not re.findall(
+            r"\b(?!H200\b)[CGHNT]\d+\b(?!-small)|\b(?:goals?|missed)\b(?!/)", page
+        )
 
 
 def test_published_pages_match_the_saved_results():
