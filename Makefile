@@ -133,8 +133,8 @@ check-headers: $(INSTALL) ## Check that each C++ header compiles alone
 check-selected: $(INSTALL) ## Check that some stage of CI selects each Python test file
 	$(BIN)/python tools/check_selected.py
 
-check-sources: $(INSTALL) ## Run check, lint, check-headers and check-selected
-	$(MAKE) -j 2 check lint check-headers check-selected
+check-sources: $(INSTALL) ## Run check, lint and check-selected
+	$(MAKE) -j 2 check lint check-selected
 
 check-locks: $(INSTALL) ## Check the lock annotations with clang (installs it as root; fails without)
 	@HORA_SETUP_FUZZ=1 tools/setup_system.sh test "$(PYTHON)"

@@ -45,7 +45,7 @@ folder=tests/python/parallel
 }
 # Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
-# The subjects of the README's steps. The suite ci omits the extended, CPU-bound jobs of the others.
+# The subjects of the README's steps. The suite ci omits the extended jobs of the others.
 main_subjects=(tests/python/integration/{cli,data,horovod_api,optimizer,package})
 
 # NAME LOG: prints the percentage in pytest's log at intervals, until the end of standard input.
@@ -173,27 +173,27 @@ run_launcher() {
 }
 
 run_extended() {
-  run_extended_on_one_host
+  run_extended_without_jobs
+  run_over_memory np4 4 size_dependent
   run_over_other_backends
-  run_waiting_jobs
-  run_cpu_bound_jobs "${jobs[@]}"
+  run_extended_jobs "${jobs[@]}"
 }
 
 run_ci() {
   run_here unit -n "$cores" --tier basic -m torch_version tests/python/{unit,launch}
   run_over_memory np2 2 basic_marked
   run_basic_jobs
-  run_extended_on_one_host
-  run_waiting_jobs
-  run_cpu_bound_jobs --dist loadfile "${main_subjects[@]}"
+  run_extended_without_jobs
+  run_extended_jobs --dist loadfile "${main_subjects[@]}"
 }
 
 run_rest() {
   run_here unit -n "$cores" --tier basic -m "not torch_version and not torch_independent" \
     tests/python/unit
   run_over_memory np2 2 basic_unmarked
+  run_over_memory np4 4 size_dependent
   run_over_other_backends
-  run_cpu_bound_jobs "${jobs[@]}" "${main_subjects[@]/#/--ignore=}"
+  run_extended_jobs "${jobs[@]}" "${main_subjects[@]/#/--ignore=}"
   run_here ecosystem -n 2 --timeout 330 --dist loadfile --tier full tests/python/ecosystem
 }
 
@@ -201,7 +201,7 @@ run_basic_jobs() {
   run_here basic_jobs -n 3 --timeout 330 --tier basic -m "$release_filter" "${jobs[@]}"
 }
 
-run_extended_on_one_host() {
+run_extended_without_jobs() {
   # A single rank needs one core, so run the remaining tests of one process at the same time.
   set -m # start a process group, so that one kill stops all of its processes
   run_over_memory np1 1 size_dependent &
@@ -213,7 +213,6 @@ run_extended_on_one_host() {
   wait "$single"
   trap - EXIT
   run_over_memory np2_extended 2 extended
-  run_over_memory np4 4 size_dependent
 }
 
 run_over_other_backends() {
@@ -227,11 +226,10 @@ run_over_other_backends() {
   run_over_mpi mpich brief
 }
 
-# The extended jobs with timing assertions mostly wait, so three run at a time.
-run_waiting_jobs() { run_here jobs -n 3 --tier extended -m "not cpu_bound" "${jobs[@]}"; }
-
-# ARGUMENT...: runs the extended, CPU-bound jobs that these arguments of pytest select.
-run_cpu_bound_jobs() {
+# ARGUMENT...: runs the extended jobs that these arguments of pytest select.
+run_extended_jobs() {
+  # The jobs with timing assertions mostly wait, so three run at a time.
+  run_here jobs -n 3 --tier extended -m "not cpu_bound" "$@"
   run_here cpu_bound_jobs -n "$cores" --maxprocesses 4 --timeout 330 --tier extended -m cpu_bound "$@"
 }
 

@@ -67,9 +67,8 @@ IGNORED: dict[str, tuple[str, ...]] = {
         *("tests/gpu/*.py", "benchmarks/goals/*"),
     ),
     "test-package": MANUAL,
-    **dict.fromkeys(
-        ["check-locks", "tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm"], CPP_STAGE
-    ),
+    **dict.fromkeys(["check-headers", "check-locks"], CPP_STAGE),
+    **dict.fromkeys(["tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm"], CPP_STAGE),
     **dict.fromkeys(["test-newest-ci", "test-newest-rest", "test-torch-version"], PYTHON_STAGE),
     **dict.fromkeys(["test-oldest", "test-oldest_api"], PYTHON_STAGE),
     **dict.fromkeys(

@@ -21,7 +21,9 @@ PREPARATIONS = {"setup", "install", "install-ecosystem-ci", "build-cuda-simulato
 SOURCE_CHECKS = {"docs", "check-sources"}
 MANUAL_STAGES = {"test-manual", "test-manual-rest"}
 RELEASE_STAGES = {"test-slow", "test-slurm", "test-ecosystem", "test-systems"}
-CPP_STAGES = {"check-locks", "tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm"}
+CPP_STAGES = {
+    "check-headers", "check-locks", "tsan-ci", "asan-ci", "fuzz", "test-cpp-extended", "test-arm",
+}  # fmt: skip
 STAGES = subprocess.check_output([ROOT / ".ci/run", "--list"], text=True).split()
 CODE_STAGES = set(STAGES) - MANUAL_STAGES
 
