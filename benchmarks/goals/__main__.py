@@ -31,6 +31,7 @@ from benchmarks.goals import (
     host_goals,
     many_core_goals,
     network_goals,
+    origins,
     packing_goals,
     parallel_loader_goals,
     recovery_goals,
@@ -167,9 +168,9 @@ def save(args: argparse.Namespace, code: str, run: str, tables: results.Tables) 
     """Saves and publishes rows of the goal ``code``, as far as the arguments ask for that."""
     if args.output:
         results.save(args.output, tables, run)
-    if args.publish and tables.keys() & report.ALL_TABLES:
+    if args.publish and tables.keys() & origins.PUBLISHED_TABLES:
         suite = next(suite for suite, goals in SUITES.items() if code in goals)
-        results.save(results.path_of(suite), tables, run, report.ALL_TABLES)
+        results.save(results.path_of(suite), tables, run, origins.PUBLISHED_TABLES)
         report.publish(changed=tables)
 
 

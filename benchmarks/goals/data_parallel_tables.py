@@ -33,12 +33,6 @@ from benchmarks.goals.results import (
 
 _ONE_HOST = ("encoder", "decoder", "translation", "speech")
 _REBALANCED = (*_ONE_HOST, "encoder-hosts", "eight-ranks")
-TABLES = {
-    *_REBALANCED, *(f"{x}-passes" for x in _REBALANCED),
-    *(f"{x}-{y}" for x in _ONE_HOST for y in ("memory", "distance")),
-    "slow-rank", "balanced", "loading", "loading-time", "call-share", "whole-batch-added",
-    "autocast", "autocast-bytes",
-}  # fmt: skip
 _LENGTH_VARIANTS = (
     DDP_ON_GLOO, ONE_PROCESS, ONE_PROCESS_SORTED, ONE_PROCESS_MASKED, GROUPED, REBALANCED, DIVIDED,
     MASKED, UNPADDED,

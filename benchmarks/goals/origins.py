@@ -41,6 +41,8 @@ SUBJECTS = {
     "collectives on two hosts": ("two-hosts", "allreduce-cpu"),
     "collectives on one host": ("one-host", "small-calls", "idle"),
 }
+# The tables that a page shows. Publishing saves no others.
+PUBLISHED_TABLES = frozenset(name for names in SUBJECTS.values() for name in names)
 
 
 def origins_of(tables: Tables, subject: str) -> set[str]:

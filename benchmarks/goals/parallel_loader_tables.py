@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from benchmarks.goals.markdown import cells_of, difference_cell, table
+from benchmarks.goals.origins import SUBJECTS
 from benchmarks.goals.results import (
     CALL,
     DDP_NEXT,
@@ -19,10 +20,6 @@ from benchmarks.goals.results import (
     Tables,
 )
 
-TABLES = {
-    "loader-cpu", "loader-memory", "loader-hosts", "loader-bytes", "loader-small",
-    "loader-simulated",
-}  # fmt: skip
 # The assumptions of the derivation: DDP's step with 32 images, and the cores that only load.
 DEVICES = {"CPU core, 3 s per step": (3.0, 0), "GPU, 40 ms per step, 8 workers": (0.04, 8)}
 BYTES_PER_S = {"one host": math.inf, "10 Gbit/s": 10e9 / 8, "1 Gbit/s": 1e9 / 8}
@@ -103,7 +100,7 @@ def _derived(tables: Tables) -> str:
 
 def blocks(tables: Tables) -> dict[str, str]:
     """Returns the content of each block of the pages."""
-    rows = {name: tables.get(name, {}) for name in TABLES}
+    rows = {name: tables.get(name, {}) for name in SUBJECTS["parallel loading"]}
     return {
         "loader-cpu": _against_ddp("CPU time per rank", rows["loader-cpu"]),
         "loader-memory": _against_ddp("Peak memory per rank", rows["loader-memory"]),

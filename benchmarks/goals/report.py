@@ -64,13 +64,6 @@ COLLECTIVE_TABLES = {
     "one-host": "Collective",
     "small-calls": "Call",
 }
-# The tables that a page shows. Publishing saves no others.
-TABLES = {
-    *TRAINING_TABLES, *COLLECTIVE_TABLES, "step-time", "compiled", "fine-tuning", "compression",
-    "stragglers", "idle", "allreduce-cpu", "many-cores-time", "freed-memory",
-    "packed-allreduce", "packed-steps", "packed-bytes",
-}  # fmt: skip
-ALL_TABLES = TABLES | data_parallel_tables.TABLES | parallel_loader_tables.TABLES
 # The blocks that are on the development page.
 DETAILS = (
     "eight-ranks", "lengths-memory", "lengths-distance", "whole-batch-added", "call-share",
@@ -294,7 +287,7 @@ def render(tables: Tables) -> dict[Path, str]:
     return pages
 
 
-def publish(changed: Container[str] = ALL_TABLES) -> None:
+def publish(changed: Container[str] = origins.PUBLISHED_TABLES) -> None:
     """Updates the pages from the saved figures, and the chart if it shows a ``changed`` table."""
     tables = load(path_of("comparisons"))
     for path, text in render(tables).items():

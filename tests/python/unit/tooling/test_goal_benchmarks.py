@@ -200,7 +200,8 @@ def test_list_of_published_tables_matches_the_pages(packed_steps):
     tables = results.load(results.path_of("comparisons")) | Bench().measure(GOALS["T16"]).tables
     pages = report.render(tables)
     shown = {name for name in tables if report.render(tables | {name: {}}) != pages}
-    assert shown == report.TABLES - results.load(results.path_of("algorithms")).keys()
+    elsewhere = (results.load(results.path_of(x)) for x in SUITES if x != "comparisons")
+    assert shown == origins.PUBLISHED_TABLES.difference(*elsewhere)
 
 
 def test_table_that_needs_further_rows_is_left_out_until_it_has_them():
@@ -336,10 +337,6 @@ def test_published_figures_of_a_subject_are_of_one_release_and_one_machine(subje
         x: rows for suite in SUITES for x, rows in results.load(results.path_of(suite)).items()
     }
     assert len(origins.origins_of(tables, subject)) == 1, f"measure all tables of {subject} again"
-
-
-def test_each_published_table_has_a_subject():
-    assert {name for names in origins.SUBJECTS.values() for name in names} == report.ALL_TABLES
 
 
 def test_page_names_the_subjects_that_are_not_of_the_main_release():
