@@ -97,7 +97,9 @@ def test_reading_a_small_mask_launches_no_kernel_and_one_rank_reads_none(hvd, si
 
         def __torch_dispatch__(self, operator, _types, args=(), kwargs=None):
             result = operator(*args, **(kwargs or {}))
-            if getattr(result, "is_cuda", False) and not operator.is_view:
+            # Timing decides whether this thread or the engine's allocates a collective's output.
+            has_kernel = not operator.is_view and "empty" not in operator.__name__
+            if getattr(result, "is_cuda", False) and has_kernel:
                 self.names[operator] += 1
             return result
 
