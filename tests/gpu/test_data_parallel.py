@@ -7,9 +7,9 @@ from collections import Counter
 
 import pytest
 import torch
+from support.operations.gpu_operators import GpuOperators
 from support.training import divided_programs
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 pytestmark = pytest.mark.ranks(2)
@@ -86,22 +86,9 @@ def test_reading_a_small_mask_launches_no_kernel_and_one_rank_reads_none(hvd, si
         call = hvd.data_parallel(lambda mask, ids: ids.sum(1), **options)
         call(mask, ids)
         call(mask, ids)
-        with Kernels() as kernels:
+        with GpuOperators() as operators:
             waits = count_waits(simulator, call, mask, ids)
-        return kernels.names, waits
-
-    class Kernels(TorchDispatchMode):
-        def __init__(self):
-            super().__init__()
-            self.names = Counter()
-
-        def __torch_dispatch__(self, operator, _types, args=(), kwargs=None):
-            result = operator(*args, **(kwargs or {}))
-            # Timing decides whether this thread or the engine's allocates a collective's output.
-            has_kernel = not operator.is_view and "empty" not in operator.__name__
-            if getattr(result, "is_cuda", False) and has_kernel:
-                self.names[operator] += 1
-            return result
+        return Counter(each.name for each in operators.kernels), waits
 
     ids = torch.ones(8, 16, dtype=torch.int64, device="cuda")
     mask = ids != 0

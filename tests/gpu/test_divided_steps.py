@@ -6,10 +6,9 @@ from collections import Counter
 
 import pytest
 import torch
+from support.operations.gpu_operators import GpuOperators
 from support.training import divided_cases
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -30,30 +29,14 @@ def test_no_tensor_outlives_the_script(hvd, ending, is_wrapped):
     assert not divided_cases.tensors_that_outlive_the_script(ending, is_wrapped, "cuda")
 
 
-class Kernels(TorchDispatchMode):
-    """Counts the operators that write to a GPU."""
-
-    def __init__(self):
-        super().__init__()
-        self.names = Counter()
-
-    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        result = function(*args, **(kwargs or {}))
-        tensors = (x for x in tree_leaves([result, args]) if isinstance(x, torch.Tensor))
-        name = function.__name__
-        if any(x.is_cuda and x.numel() for x in tensors) and not function.is_view:
-            self.names[name] += "empty" not in name and "record_stream" not in name
-        return result
-
-
 def work_of(simulator, step):
     """Returns the least work among some steps, because a few also compare the ranks' values."""
     steps = []
     for _ in range(7):
         before = simulator.count_work()
-        with torch.autograd.set_multithreading_enabled(False), Kernels() as kernels:
+        with torch.autograd.set_multithreading_enabled(False), GpuOperators() as operators:
             step()
-        steps.append(Counter(simulator.count_work() - before, kernels=kernels.names.total()))
+        steps.append(Counter(simulator.count_work() - before, kernels=len(operators.calls)))
         torch.cuda.synchronize()
     return {key: min(x[key] for x in steps[5:]) for key in ("kernels", "nccl_calls", "host_waits")}
 
@@ -91,9 +74,9 @@ def test_batch_mean_launches_few_kernels(hvd, count, most):
     def forward(x):
         value, terms = x.mean(), count(len(x))
         terms = terms.cuda() if isinstance(terms, torch.Tensor) else terms
-        with kernels:
+        with operators:
             return hvd.batch_mean(value, terms)
 
-    kernels, inputs = Kernels(), torch.arange(7.0, device="cuda")
+    operators, inputs = GpuOperators(), torch.arange(7.0, device="cuda")
     assert hvd.data_parallel(forward)(inputs).item() == 3
-    assert kernels.names.total() <= most, kernels.names
+    assert len(operators.calls) <= most, operators.calls

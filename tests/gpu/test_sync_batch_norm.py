@@ -8,7 +8,7 @@ import os
 import pytest
 import torch
 import torch.distributed as dist
-from torch.utils._python_dispatch import TorchDispatchMode
+from support.operations.gpu_operators import GpuOperators
 
 pytestmark = pytest.mark.ranks(2)
 TOLERANCES = {torch.float64: 1e-10, torch.float32: 1e-4, torch.float16: 1e-2, torch.bfloat16: 5e-2}
@@ -122,26 +122,6 @@ def test_running_statistics_of_16_bits_allow_large_counts(hvd):
     assert norm.running_mean.item() == (hvd.size() - 1) / 2
 
 
-WITHOUT_KERNEL = "_unsafe_view", "resize_", "set_"
-
-
-class Operators(TorchDispatchMode):
-    """Records each operator that launches a kernel, with the size of its first argument."""
-
-    def __init__(self):
-        super().__init__()
-        self.calls = []
-
-    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
-        result = operator(*args, **(kwargs or {}))
-        name = operator.overloadpacket.__name__
-        results = result if isinstance(result, tuple) else [result]
-        is_on_gpu = any(torch.is_tensor(each) and each.is_cuda for each in results)
-        if is_on_gpu and not (operator.is_view or "empty" in name or name in WITHOUT_KERNEL):
-            self.calls.append((name, args[0].numel() if torch.is_tensor(args[0]) else 0))
-        return result
-
-
 def step_of(norm, dtype, layout):
     """Returns a function that makes a forward and a backward pass."""
     inputs = LAYOUTS[layout](torch.randn(4, 3, 8, 8, device="cuda").to(dtype)).requires_grad_()
@@ -169,9 +149,9 @@ FORMATS = [
 @pytest.mark.parametrize(("dtype", "layout"), FORMATS, ids=str)
 def test_only_fused_operators_read_the_activations(hvd, dtype, layout):
     step = step_of(hvd.SyncBatchNorm(3, device="cuda"), dtype, layout)
-    with Operators() as operators:
+    with GpuOperators() as operators:
         step()
-    names = [name.removeprefix("batch_norm_") for name, size in operators.calls if size == 768]
+    names = [name.removeprefix("batch_norm_") for name, size in operators.kernels if size == 768]
     assert names == ["stats", "elemt", "backward_reduce", "backward_elemt"]
 
 
@@ -181,9 +161,9 @@ def test_layer_runs_no_more_operators_than_that_of_pytorch(hvd, pytorch_layer):
         for norm in hvd.SyncBatchNorm(3, device="cuda"), pytorch_layer:
             step = step_of(norm, dtype, layout)
             step()
-            with Operators() as operators:
+            with GpuOperators() as operators:
                 step()
-            counts.append(len(operators.calls))
+            counts.append(len(operators.kernels))
         assert 0 < counts[0] <= counts[1], (dtype, layout)
 
 
