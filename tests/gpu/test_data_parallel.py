@@ -88,7 +88,7 @@ def test_reading_a_small_mask_launches_no_kernel_and_one_rank_reads_none(hvd, si
         call(mask, ids)
         with GpuOperators() as operators:
             waits = count_waits(simulator, call, mask, ids)
-        return Counter(each.name for each in operators.kernels), waits
+        return Counter(each.overload for each in operators.kernels), waits
 
     ids = torch.ones(8, 16, dtype=torch.int64, device="cuda")
     mask = ids != 0

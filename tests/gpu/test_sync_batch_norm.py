@@ -122,6 +122,16 @@ def test_running_statistics_of_16_bits_allow_large_counts(hvd):
     assert norm.running_mean.item() == (hvd.size() - 1) / 2
 
 
+WITHOUT_KERNEL = "_unsafe_view", "resize_", "set_"
+
+
+def kernels_of(step):
+    """Runs the step, and returns its calls that launch a kernel."""
+    with GpuOperators() as operators:
+        step()
+    return [each for each in operators.kernels if each.name not in WITHOUT_KERNEL]
+
+
 def step_of(norm, dtype, layout):
     """Returns a function that makes a forward and a backward pass."""
     inputs = LAYOUTS[layout](torch.randn(4, 3, 8, 8, device="cuda").to(dtype)).requires_grad_()
@@ -149,9 +159,7 @@ FORMATS = [
 @pytest.mark.parametrize(("dtype", "layout"), FORMATS, ids=str)
 def test_only_fused_operators_read_the_activations(hvd, dtype, layout):
     step = step_of(hvd.SyncBatchNorm(3, device="cuda"), dtype, layout)
-    with GpuOperators() as operators:
-        step()
-    names = [name.removeprefix("batch_norm_") for name, size in operators.kernels if size == 768]
+    names = [each.name.removeprefix("batch_norm_") for each in kernels_of(step) if each.size == 768]
     assert names == ["stats", "elemt", "backward_reduce", "backward_elemt"]
 
 
@@ -161,9 +169,7 @@ def test_layer_runs_no_more_operators_than_that_of_pytorch(hvd, pytorch_layer):
         for norm in hvd.SyncBatchNorm(3, device="cuda"), pytorch_layer:
             step = step_of(norm, dtype, layout)
             step()
-            with GpuOperators() as operators:
-                step()
-            counts.append(len(operators.kernels))
+            counts.append(len(kernels_of(step)))
         assert 0 < counts[0] <= counts[1], (dtype, layout)
 
 

@@ -8,11 +8,10 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-WITHOUT_GPU_WORK = "_unsafe_view", "record_stream", "resize_", "set_"
-
 
 class Call(NamedTuple):
     name: str
+    overload: str
     size: int  # the number of elements of the first argument
 
 
@@ -34,15 +33,16 @@ class GpuOperators(TorchDispatchMode):
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         result = operator(*args, **(kwargs or {}))
         name = operator.overloadpacket.__name__
-        if operator.is_view or "empty" in name or name in WITHOUT_GPU_WORK:
+        if operator.is_view or "empty" in name or name == "record_stream":
             return result
-        call = Call(name, args[0].numel() if args and torch.is_tensor(args[0]) else 0)
-        if has_data_on_gpu([args, result]):
+        size = args[0].numel() if args and torch.is_tensor(args[0]) else 0
+        call = Call(name, operator.__name__, size)
+        if any(x.numel() for x in gpu_tensors([args, result])):
             self.calls.append(call)
-        if has_data_on_gpu(result):
+        if gpu_tensors(result):
             self.kernels.append(call)
         return result
 
 
-def has_data_on_gpu(tree):
-    return any(torch.is_tensor(x) and x.is_cuda and x.numel() for x in tree_leaves(tree))
+def gpu_tensors(tree):
+    return [x for x in tree_leaves(tree) if torch.is_tensor(x) and x.is_cuda]
