@@ -17,8 +17,8 @@ from hora.errors import PeerFailedError, StallError
 from hora.torch.distributed import routing_group
 from hora.torch.distributed.collectives import backend_of
 from hora.torch_patches import replace_gloo
-from support.distributed.process_groups import Recorder
 from support.jobs.waiting import wait_until
+from support.operations.recorder import Recorder
 from torch import nn
 from torch._subclasses import FakeTensorMode
 from torch.nn.parallel import DistributedDataParallel

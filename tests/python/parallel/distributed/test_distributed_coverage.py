@@ -17,9 +17,9 @@ from support.distributed.process_groups import (
     GLOO_HAS_ALL_TO_ALL,
     IS_LEGACY,
     TIMEOUT,
-    Recorder,
     new_gloo_group,
 )
+from support.operations.recorder import Recorder
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ProcessGroup, Work
 

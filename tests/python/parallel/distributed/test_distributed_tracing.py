@@ -14,10 +14,10 @@ from hora.torch.distributed import compress_gradients
 from support.distributed.process_groups import (
     GLOO_HAS_ALL_TO_ALL,
     IS_LEGACY,
-    Recorder,
     legacy_only,
     needs_backend_base,
 )
+from support.operations.recorder import Recorder
 from torch._C._distributed_c10d import _get_work_registry_size
 from torch._functorch.aot_autograd import aot_function
 from torch._subclasses.fake_tensor import FakeTensorMode

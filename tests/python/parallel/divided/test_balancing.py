@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 from hora.torch.divided.balancing import speeds
+from support.operations.recorder import Recorder
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 pytestmark = [pytest.mark.cpu_only("tests/gpu has its own cases"), pytest.mark.torch_version]
@@ -63,13 +63,6 @@ def test_result_per_position_is_padded_again_only_if_it_is_named(hvd, lengths):
 @pytest.mark.skipif(torch.__version__ < "2.8", reason="saved tensors do not show their hooks")
 @pytest.mark.parametrize("is_checkpointed", [False, True])
 def test_all_pieces_share_one_dense_gradient_of_an_embedding(hvd, is_checkpointed):
-    class Counter(TorchDispatchMode):
-        count = 0
-
-        def __torch_dispatch__(self, operator, _types, args=(), kwargs=None):
-            self.count += operator is torch.ops.aten.embedding_dense_backward.default
-            return operator(*args, **(kwargs or {}))
-
     def function(ids):
         return (embedding(ids).sin() * (ids > 0)[..., None]).sum(1)
 
@@ -83,10 +76,11 @@ def test_all_pieces_share_one_dense_gradient_of_an_embedding(hvd, is_checkpointe
     )
     loss = hvd.data_parallel(call, mask="ids", pieces=4)(ids).square().sum()
     for _ in range(2):
-        with Counter() as counter:
+        with Recorder() as recorder:
             found = torch.autograd.grad(loss, embedding.weight, retain_graph=True)
         torch.testing.assert_close(found, expected)
-        assert (max(hvd.allgather_object(counter.count)) == 1) != is_checkpointed
+        count = recorder.operators.count(torch.ops.aten.embedding_dense_backward.default)
+        assert (max(hvd.allgather_object(count)) == 1) != is_checkpointed
 
 
 def test_lengths_and_positions_in_other_dimensions(hvd):

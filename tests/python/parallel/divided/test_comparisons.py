@@ -12,9 +12,9 @@ from pathlib import Path
 import hora
 import pytest
 import torch
+from support.operations.recorder import Recorder
 from torch import nn
 from torch.testing import assert_close
-from torch.utils._python_dispatch import TorchDispatchMode
 
 pytestmark = [
     pytest.mark.cpu_only("tests/gpu has its own cases"),
@@ -217,25 +217,15 @@ def test_every_call_finds_other_batches_and_a_due_one_finds_one_other_element(hv
         call(first, hold(hvd, rows))
 
 
-class Operators(TorchDispatchMode):
-    def __init__(self):
-        super().__init__()
-        self.names = Counter()
-
-    def __torch_dispatch__(self, function, _types, args=(), kwargs=None):
-        self.names[function.__name__] += 1
-        return function(*args, **(kwargs or {}))
-
-
 @pytest.mark.parametrize("kind", ["tensor", "integers", "transposed"])
 def test_operators_of_an_ordinary_call_do_not_depend_on_the_size_of_an_argument(hvd, kind):
     def count(width):
         call = hvd.data_parallel(lambda first, batch: first)
         arguments = torch.ones(8), HOLDERS[kind](hvd, torch.ones(8, width))
         call_times(call, 4, *arguments)
-        with Operators() as operators:
+        with Recorder() as recorder:
             call(*arguments)
-        return operators.names
+        return Counter(recorder.operators)
 
     assert count(300_000) == count(1000)
 

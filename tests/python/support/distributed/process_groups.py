@@ -14,7 +14,6 @@ from hora._internal.torch_releases import needs_legacy_backend
 from hora.errors import MismatchError
 from hora.torch.distributed import HoraProcessGroup
 from hora.torch_patches import replace_gloo
-from torch.utils._python_dispatch import TorchDispatchMode
 
 TIMEOUT = timedelta(seconds=60)
 GLOO_HAS_ALL_TO_ALL = torch.__version__ >= "2.13"  # the form with lists
@@ -72,15 +71,3 @@ def raise_mismatch_of(call, group=None):
         raise
     assert not negotiates_first() or dist.get_world_size(group) > 2
     dist.barrier(group)
-
-
-class Recorder(TorchDispatchMode):
-    """Records the operators that pass through the dispatcher."""
-
-    def __init__(self):
-        super().__init__()
-        self.operators = []
-
-    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        self.operators.append(func)
-        return func(*args, **(kwargs or {}))
