@@ -74,7 +74,7 @@ SUITES = {
     "gpu_steps": goals_of(gpu_step_goals),
 }
 GOALS = {name: goal for goals in SUITES.values() for name, goal in goals.items()}
-# The rows that the manual shows, in the order of its tables. They take three to four hours.
+# The rows that the manual shows, in the order of its tables. They take three hours or more.
 PUBLISHED = [
     *SUITES["data_parallel"],
     *SUITES["loading"],
