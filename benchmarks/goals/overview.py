@@ -11,7 +11,6 @@ from benchmarks.goals.results import (
     AUTO_SHARES,
     DDP_ON_GLOO,
     DIVIDED,
-    GLOO_BF16,
     GLOO_VIEWS,
     GROUPED,
     MASKED,
@@ -36,7 +35,6 @@ ALTERNATIVES = {
     ONE_PROCESS: "one process",
     ONE_PROCESS_SORTED: "one process",
     UNEQUAL_DDP: "DDP with unequal parts",
-    GLOO_BF16: "bf16_compress_hook",
     GLOO_VIEWS: "DDP with bucket views",
     "Horovod": "Horovod, on an older PyTorch",
 }
@@ -68,7 +66,6 @@ CASES = (
         "MiniLM, equal lengths, batch 32",
         AUTO_SHARES,
     ),
-    Case("GPT under autocast\n2 hosts, 1 Gbit/s", "autocast", "Equal parts", DIVIDED),
     *(
         Case(f"ResNet-18\n2 hosts, {link}", "step-time", f"ResNet-18, {link}", DIVIDED)
         for link in ("1 Gbit/s", "10 Gbit/s")
@@ -81,7 +78,7 @@ SHOWN_TABLES = {*WHOLE_TABLES, *(case.table for case in CASES)}
 
 def saved_tables() -> Tables:
     """Returns the published tables of the suites that the chart shows."""
-    suites = ("comparisons", "data_parallel", "autocast")
+    suites = ("comparisons", "data_parallel")
     return {name: rows for each in suites for name, rows in load(path_of(each)).items()}
 
 
